@@ -16,8 +16,10 @@ from emucoll.errors import ErrorCode
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.results.script import (
     BusyLine,
+    MemoryLine,
     RealRank,
     ScriptCollective,
+    ScriptGroups,
     ScriptLock,
     ScriptProcesses,
     ScriptResult,
@@ -358,6 +360,47 @@ def test_small_runs_are_not_timed_after_the_target_has_failed(check: Check) -> N
 
 def noting(sizes: list[int], side: Side = broadcasts) -> Side:
     return lambda n: sizes.append(n) or side(n)
+
+
+def with_groups(per_rank: float) -> Side:
+    fields = {"kind": "shard", "backend": "nccl", "init": "new_group", "size": 4, "is_used": True}
+    line = {"location": "train.py:2", "function": "f"}
+    return lambda n: ran(groups=[ScriptGroups(count=int(per_rank * n), **line, **fields)])
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("base", "candidate", "exit_code", "words"),
+    [
+        (with_groups(0.25), with_groups(0.5), 1, "groups went from 75 to 150"),
+        (*[failed(2, ErrorCode.IMPORT_FAILED)] * 2, 2, "cannot start"),
+    ],
+    ids=["groups", "package"],
+)
+def test_what_no_other_run_can_change_ends_the_check_at_once(
+    check: Check, base: Side, candidate: Side, exit_code: int, words: str
+) -> None:
+    ended = check(base, noting(sizes := [], candidate))
+    assert (ended.exit_code, sizes) == (exit_code, [300])
+    assert words in ended.out.decode()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("line", "runs"), [("train.py:2", 1), ("train.py:1", 3)])
+def test_gpu_memory_is_measured_again_unless_a_changed_line_allocates_it(
+    check: Check, tmp_path: Path, line: str, runs: int
+) -> None:
+    def allocating(mebibytes: int) -> Side:
+        allocation = MemoryLine(location=line, function="f", rank=0, bytes=mebibytes << 20)
+        result = ran(gpu_memory_lines=[allocation])
+        return lambda _: replace(
+            result, script=replace(result.script, peak_gpu_bytes=allocation.bytes)
+        )
+
+    write(tmp_path, {"train.py": "first()\nlarger()\n"})
+    ended = check(allocating(200), noting(sizes := [], allocating(400)))
+    assert not_passed(ended)["script.gpu_bytes"]["location"] == line
+    assert sizes.count(300) == runs
 
 
 @pytest.mark.sampled

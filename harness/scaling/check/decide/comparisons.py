@@ -1,7 +1,7 @@
 """Holds the values of runs against the bounds of gates, and says which runs need a repeat.
 
 Counted and simulated values have no noise, except that a retry adds to a count now and then. So if
-a gate on counts fails, its runs are repeated, and the lowest value counts. The runs of time gates
+a gate on such a count fails, it is repeated, and the lowest value counts. The runs of time gates
 are repeated until their confidence intervals decide. The runs of the target take too long for that,
 so their times are judged like counts.
 """
@@ -139,7 +139,7 @@ def _compare(found: Findings, gate: Gate, metric: str, group: Sequence[RunRecord
     result, series, varying_lines = _judge_once(found, gate, metric, group)
     found.timing_dependent += varying_lines
     may_vary = bool(varying_lines) or any(record.has_retries for record in group)
-    repeats = _repeats_for(found.spec, result, may_vary)
+    repeats = _repeats_for(found, result, may_vary)
     # A simulated run would give the same values again.
     due = [
         record
@@ -170,9 +170,19 @@ def _compare(found: Findings, gate: Gate, metric: str, group: Sequence[RunRecord
     return Comparison(result, [], "constant-rise" if may_be_harmless else None)
 
 
-def _repeats_for(spec: CheckSpec, result: GateResult, may_vary: bool) -> int:
+def cannot_vary(found: Findings, result: GateResult) -> bool:
+    """Return whether a result is about a count to which no retry and no polling adds."""
+    if result.metric == "script.gpu_bytes":
+        # Batches of random sizes can move the peak, so the change itself must have raised it.
+        change = found.evidence.change
+        return change is not None and result.location in change.lines
+    return result.metric in ("script.overflows", "script.groups")
+
+
+def _repeats_for(found: Findings, result: GateResult, may_vary: bool) -> int:
     """Return how often the runs must have been made for a result to stand."""
-    if result.verdict == "pass" or result.metric == "script.overflows":  # no retry adds one
+    spec = found.spec
+    if result.verdict == "pass" or cannot_vary(found, result):
         return 0
     if may_vary and is_count(result.metric):
         return TIMING_REPEATS

@@ -10,7 +10,7 @@ from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.scaling.check.decide.comparisons import compare_all
+from emucoll.harness.scaling.check.decide.comparisons import cannot_vary, compare_all
 from emucoll.harness.scaling.check.decide.findings import SMALL_RUNS_DONE, Findings
 from emucoll.harness.scaling.check.decide.gates import agrees_with_base
 from emucoll.harness.scaling.check.decide.records import RunRecord, by_series, is_refused, name_runs
@@ -114,18 +114,27 @@ def _renew_kept_base(found: Findings, record: RunRecord) -> None:
 
 def _has_certain_failure(found: Findings) -> bool:
     """Return whether the runs so far fail, whatever the other small runs would show."""
-    if any(record.failure and not record.refusal for record in found.records):
-        return True
-    # It takes two sizes to tell growth from a constant, and times count only at the largest size.
-    slow = (record for record in found.records if record.run.rules.is_slow_to_fail(record.run.spec))
-    groups = by_series(record for record in slow if record.base).values()
-    compared = [record for group in groups if len(group) > 1 for record in group]
-    gates = [gate for gate in found.spec.gates if gate.kind != "time"]
-    comparisons = compare_all(Findings(found.evidence), gates, compared)
-    return any(
-        comparison.is_decided and comparison.measured.verdict == "fail"
-        for comparison in comparisons
-    )
+    for record in found.records:
+        # A size that the base refuses as well may be unsupported, but no size installs a package.
+        if record.failure and (not record.refusal or _lacks_package(record.failure)):
+            return True
+    slow = [
+        record
+        for record in found.records
+        if record.base and record.run.rules.is_slow_to_fail(record.run.spec)
+    ]
+    gates = [gate for gate in found.spec.gates if gate.kind != "time"]  # for the largest size only
+    for group in by_series(slow).values():
+        for comparison in compare_all(Findings(found.evidence), gates, group):
+            has_failed = comparison.is_decided and comparison.measured.verdict == "fail"
+            # For most work, it takes two sizes to tell growth from a harmless constant.
+            if has_failed and (len(group) > 1 or cannot_vary(found, comparison.measured)):
+                return True
+    return False
+
+
+def _lacks_package(failure: RunResult) -> bool:
+    return failure.error is not None and failure.error.code == ErrorCode.IMPORT_FAILED
 
 
 def _admit(found: Findings, record: RunRecord, rest: list[RunRecord]) -> list[RunRecord]:
@@ -189,7 +198,13 @@ def _reject_impossible_runs(found: Findings) -> None:
                 raise UsageError(record.explain(result), error_code=ErrorCode.HOST_UNREACHABLE)
         # If a baseline has the run, it was valid once, so rejecting it is a regression.
         if failure is not None and is_refused(failure) and not record.base:
-            raise UsageError(f"one of the check's runs cannot start\n{record.explain(failure)}")
+            assert failure.error is not None
+            lines = (
+                "one of the check's runs cannot start",
+                record.explain(failure),
+                failure.error.next if _lacks_package(failure) else None,
+            )
+            raise UsageError("\n".join(filter(None, lines)))
         if base_failure and not _is_new_run(found, record, base_failure):
             raise UsageError(
                 f"a run fails in the base, {found.evidence.base_name}, although it works in the "
