@@ -221,10 +221,14 @@ def _poll(memory: Memory) -> None:
             # A hangup or an error also clears `is_full`, so that the next write reports it.
             end.is_full &= event == EPOLLIN
             rank = memory.ranks[slot]
-            if rank.state == RUNNING:
+            if rank.state != RUNNING:
+                continue
+            # Mere input concerns only one stream, and a needless visit would cost a poll.
+            has_two_streams = memory.collectives[rank.collective, TO_PREV].stream_bytes > 0
+            if not has_two_streams or event != EPOLLIN or connection == TO_PREV:
                 memory.is_marked[slot] = True
-                if memory.collectives[rank.collective, TO_PREV].stream_bytes:
-                    memory.is_marked[-1 - slot] = True
+            if has_two_streams and (event != EPOLLIN or connection == TO_NEXT):
+                memory.is_marked[-1 - slot] = True
 
 
 def _visit(memory: Memory, slot: int, direction: int) -> None:
