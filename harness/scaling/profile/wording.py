@@ -46,8 +46,8 @@ _STEPS_OF_EMUCOLL = {
     CONNECT_PEERS: "the set-up of the connections to peers",
 }
 """Words for the operations that are named after emucoll's functions, which no user calls."""
-_MAX_UNCHANGED = 0.999
-"""The ratio of two simulated times above which they count as the same."""
+_MAX_CONVINCING = 0.9
+"""An experiment that leaves more of a job's time than this is no evidence for a large saving."""
 _COUNTED = {
     "requests": "the number of requests",
     "connections": "the number of connections",
@@ -270,11 +270,16 @@ class Wording:
         if experiment is not None:
             subject = "this line" if finding.source_line else "this cost"
             without, before = _distinct_durations(experiment.without_s, experiment.with_s)
-            text = f"emucoll simulated {experiment.n:,} ranks again without {subject}, and "
-            if experiment.without_s < _MAX_UNCHANGED * experiment.with_s:
-                text += f"they started in {without} instead of {before}."
+            if experiment.n == target or experiment.without_s < _MAX_CONVINCING * experiment.with_s:
+                text = (
+                    f"emucoll simulated {experiment.n:,} ranks again without {subject}, and they "
+                    f"started in {without} instead of {before}."
+                )
             else:
-                text += f"they still took about {before}, so it does not matter yet at that size."
+                text = (
+                    "No run has confirmed a saving, since it hardly matters with "
+                    f"{experiment.n:,} ranks."
+                )
             if finding.saves_s is not None and experiment.n != target:
                 saving = _describe_saving(finding)
                 text = f"At {target:,} ranks, removing {subject} would save {saving}. {text}"

@@ -142,7 +142,10 @@ def test_only_operations_that_users_call_are_named(phase: str, words: str) -> No
 
 @pytest.mark.parametrize(
     ("without_s", "outcome"),
-    [(1.5, "they started in 1.5 s instead of 2 s."), (2.0, "it does not matter yet at that size.")],
+    [
+        (1.5, "256 ranks again without this cost, and they started in 1.5 s instead of 2 s."),
+        (1.95, "No run has confirmed a saving, since it hardly matters with 256 ranks."),
+    ],
 )
 def test_the_saving_at_the_target_comes_before_the_small_experiment(
     without_s: float, outcome: str
@@ -151,7 +154,7 @@ def test_the_saving_at_the_target_comes_before_the_small_experiment(
     result = replace(PROFILE, verdict=replace(STAGGER, experiment=experiment, saves_s=90.0))
     text = verdict_of(result)["saving"]
     assert text.startswith("At 98,304 ranks, removing this cost would save 90 s (projected).")
-    assert "simulated 256 ranks again" in text and text.endswith(outcome)
+    assert text.endswith(outcome)
 
 
 def test_the_header_lists_the_sizes_that_the_verdict_counts() -> None:
