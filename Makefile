@@ -7,7 +7,7 @@
 #   make nccl          fetches Debian's build of NCCL for --library, and prints its path (DEBIAN_SUITE=sid: a newer one;
 #                      DEBIAN_MIRROR=URL on other systems than Debian)
 #   make test          the quick tests: every module, sockets against virtual time, and every command
-#   make test-ci       the tests that CI adds: 98,304 ranks, planted bottlenecks, the real NCCL and PyTorch, several hosts
+#   make test-ci       the tests that CI adds: 98,304 ranks, the real NCCL and PyTorch, several hosts
 #   make test-all      every test in 8 parts, and `make lint`. PART=3 runs only that part
 #   make test-scale    the slower tests that need nothing but this checkout
 #   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P
@@ -89,8 +89,8 @@ demo-nccl: $(VENV)/.installed
 # The former fail more often, so their result comes first. Four processes fill two cores, since many tests wait for a deadline.
 define run_tests
 @failed=0; \
-$(PYTEST) -m "($(2)) and alone" $(1) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
-$(PYTEST) -n 4 $(DISTRIBUTION) -m "($(2)) and not alone" $(1) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
+$(PYTEST) -m "($(2)) and alone" $(1) $(call report,alone) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
+$(PYTEST) -n 4 $(DISTRIBUTION) -m "($(2)) and not alone" $(1) $(call report,shared) $(PYTEST_ARGS) || $(IF_ANY) || failed=1; \
 exit $$failed
 endef
 
@@ -100,13 +100,15 @@ test: $(VENV)/.compiled
 # With a file in one process, the runs that its tests share are made only once. The full tier has
 # files that are too long for that.
 test-ci: DISTRIBUTION = --dist loadfile --no-loadscope-reorder
-test-ci: $(VENV)/.compiled $(VENV)/.installed-ray
+test-ci: $(VENV)/.compiled
 	$(call run_tests,tests,ci and not full)
 
 test-all: lint $(VENV)/.compiled $(VENV)/.installed-ray
 	@failed=; for part in $(PART); do $(MAKE) --no-print-directory test-part-$$part || failed="$$failed $$part"; done; \
 	test -z "$$failed" || { echo "These parts have failed:$$failed" >&2; exit 1; }
 
+# `python -m tests.parts` reads the durations from these reports. Only the legacy format names a test's file.
+test-part-%: report = --junit-xml build/tests/$*-$(1).xml -o junit_family=legacy
 test-part-%: $(VENV)/.compiled $(VENV)/.installed-ray
 	@echo "Part $* of $(PARTS)"
 	$(call run_tests,tests -rfEs --part $*/$(PARTS),ci or not ci)

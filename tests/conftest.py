@@ -4,10 +4,10 @@ Nothing here starts anything.
 """
 
 import gc
+import json
 import os
 import signal
 import sys
-import zlib
 from collections import defaultdict
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+
+from tests import parts
 
 # Started in the background, tests inherit that Ctrl-C (a shell's &) or SIGHUP (nohup) is ignored,
 # and so would the commands whose reaction to these signals they test.
@@ -69,11 +71,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _keep_part(config: pytest.Config, items: list[pytest.Item], part: str) -> None:
-    """A test's name decides its part, so that slow files are spread and a new test moves none."""
+    """All collected tests are divided, so a part has the same files whichever tier is selected."""
     number, _, count = part.partition("/")
     if not (number.isdigit() and count.isdigit() and 1 <= int(number) <= int(count)):
         raise pytest.UsageError(f"there is no part {number} of {count}")
-    kept = {i for i in items if zlib.crc32(i.nodeid.encode()) % int(count) == int(number) - 1}
+    files = {item: item.nodeid.partition("::")[0] for item in items}
+    seconds = json.loads(parts.DURATIONS.read_text())
+    wanted = parts.divide(set(files.values()), int(count), seconds)[int(number) - 1]
+    kept = {item for item in items if files[item] in wanted}
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
 
@@ -82,16 +87,17 @@ def _has_slow_tier(item: pytest.Item) -> bool:
     return any(item.get_closest_marker(tier) for tier in ("ci", "full"))
 
 
-def _leave_most_cases_to_ci(items: list[pytest.Item]) -> None:
+def _leave_most_cases_to_next_tier(items: list[pytest.Item]) -> None:
     """Mark all but a sample of the cases of each test that is marked `sampled`."""
     cases = defaultdict(list)
     for item in items:
-        if item.get_closest_marker("sampled") and not _has_slow_tier(item):
-            cases[item.nodeid.partition("[")[0]].append(item)
-    for cases_of_test in cases.values():
+        if item.get_closest_marker("sampled") and not item.get_closest_marker("full"):
+            next_tier = "full" if item.get_closest_marker("ci") else "ci"
+            cases[item.nodeid.partition("[")[0], next_tier].append(item)
+    for (_, next_tier), cases_of_test in cases.items():
         for number, item in enumerate(cases_of_test):
             if number % SAMPLE_STEP:
-                item.add_marker(pytest.mark.ci)
+                item.add_marker(next_tier)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -111,7 +117,7 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Refuse a test without a tier that `make test` would not find, or would run beside others."""
-    _leave_most_cases_to_ci(items)
+    _leave_most_cases_to_next_tier(items)
     for item in items:
         has_tier = _has_slow_tier(item)
         is_slow = item.nodeid.startswith(SLOW_DIRECTORIES) or item.get_closest_marker("alone")

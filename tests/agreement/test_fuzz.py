@@ -70,6 +70,7 @@ def found(first: int) -> FtSpec:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name",
     [

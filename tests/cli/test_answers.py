@@ -129,6 +129,7 @@ def test_size_layout_and_cluster_are_enough() -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(("nofile", "first"), [(32, "FAILS"), (1000, "verdict")])
 def test_ett_says_first_that_a_job_does_not_start(nofile: int, first: str) -> None:
     result = asked(*JOB[:4], "--cluster", f"h100-roce-16k+nofile={nofile}")

@@ -200,7 +200,7 @@ def test_a_metric_that_the_baseline_lacks_is_not_compared(
     assert "the base has" not in (junit.read_text() + ended.error["evidence"]).lower()
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_renamed_phase_is_reported_as_missing_in_the_base(
     check: Checking, repository: Path
 ) -> None:
@@ -211,17 +211,6 @@ def test_a_renamed_phase_is_reported_as_missing_in_the_base(
     told = check("--base", "HEAD", "--json")
     assert (told.exit_code, told.document["left_out"]) == (0, 1)
     assert "bootstrap.dial.mean_s of small" in told.warnings["new-metrics"]
-
-
-@pytest.mark.ci
-def test_a_wrong_ring_fails_the_check(check: Checking, repository: Path) -> None:
-    """Who forms the ring in another order fails, whatever the gates are."""
-    changed(repository, "in reversed(members)", "in members")
-    told = check("--base", "HEAD", "--json")
-    assert told.exit_code == 1
-    first = told.document["gates"][0]
-    assert (first["name"], first["verdict"]) == ("every run ends well", "fail")
-    assert "The ring is wrong" in first["note"] and first["changed_line"].startswith("treeboot.py:")
 
 
 @pytest.mark.full
@@ -258,7 +247,7 @@ def test_a_renamed_module_does_not_hide_a_regression(check: Checking, repository
     assert (passed.exit_code, "new-runs" in passed.warnings) == (0, True)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_runs_whose_files_the_base_lacks_are_skipped(check: Checking, repository: Path) -> None:
     (repository / "new.toml").write_text('extends = "ethernet-64"\n')
     (repository / "groups.json").write_text('{"tp": [[0, 1]]}')
@@ -290,7 +279,7 @@ def fails_second_time(folder: Path) -> str:
     return f"        rank.rank or open({str(folder / 'has-run')!r}, 'x').close()\n"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_base_that_fails_in_a_later_repeat_is_rejected(
     check: Checking, repository: Path, tmp_path: Path
 ) -> None:
@@ -316,6 +305,7 @@ def test_a_candidate_that_fails_in_a_later_repeat_fails(
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("change", "what"),
     [
@@ -367,7 +357,7 @@ def test_the_tutorial(check: Checking, repository: Path, patch: str, exit_code: 
     assert told.exit_code == exit_code, told.out.decode()
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_example_of_a_teams_own_tests_passes(repository: Path) -> None:
     """The plugin, as the tutorial has it."""
     told = subprocess.run(

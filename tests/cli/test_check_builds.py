@@ -50,6 +50,7 @@ def test_a_base_that_does_not_build_is_no_verdict(emucoll: Commands, top: Path) 
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("library", "build", "says"),
     [

@@ -107,7 +107,7 @@ def test_new_code_is_not_compared_with_itself(
     assert (ended.exit_code, ended.error["code"]) == (4, "nothing-to-compare")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_base_is_built_once_by_an_ignored_script(emucoll: Commands, tmp_path: Path) -> None:
     top, log = tmp_path / "nccl", tmp_path / "builds"
     table = 'np = 2\nlibrary = "small.a"\nbuild = "sh build.sh"'
@@ -127,6 +127,7 @@ def test_a_base_is_built_once_by_an_ignored_script(emucoll: Commands, tmp_path: 
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("changed", "exit_code"),
     [("csrc/limits.inc", 4), ("setup.py", 4), ("tests/data.json", 0), ("pretrain.py", 0)],

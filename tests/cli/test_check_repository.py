@@ -68,6 +68,7 @@ def committed(top: Path) -> list[str]:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("words", "is_linked", "expected"),
     [
@@ -94,6 +95,7 @@ def test_a_pre_commit_hook_leaves_the_commit_as_it_is(
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("command", [CHECK, COMPARE], ids=["check", "compare"])
 def test_in_a_pre_push_hook(top: Path, command: str) -> None:
     git(top.parent, "init", "--bare", "remote")
@@ -104,6 +106,7 @@ def test_in_a_pre_push_hook(top: Path, command: str) -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_stopped", [False, True], ids=["exec", "stopped"])
 def test_during_a_rebase(top: Path, is_stopped: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     git(top, "switch", "main")
@@ -148,7 +151,7 @@ def test_a_killed_check_changes_nothing_and_the_next_one_removes_its_files(
     assert list(temporary.iterdir()) == []
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_runs_of_a_killed_check_end_with_it(
     top: Path, tmp_path: Path, emucoll: Commands
 ) -> None:
@@ -183,7 +186,7 @@ def test_gits_reason_for_refusing_a_repository_is_shown(top: Path, command: str)
     assert f"git config --global --add safe.directory {top}" in ended.error["evidence"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a repository away")
 @pytest.mark.usefixtures("of_another_owner")
 def test_a_repository_of_another_owner_is_checked_once_it_is_trusted(

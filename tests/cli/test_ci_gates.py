@@ -63,7 +63,7 @@ def test_the_base_is_the_merge_base_or_the_previous_commit(
     assert find_base() == revision(top, "main")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_regression_fails_until_a_commit_accepts_its_metric(top: Path) -> None:
     git(top, "switch", "--create", "change")
     (top / "mine.py").write_text(TWICE)

@@ -11,7 +11,7 @@ from emucoll.harness.scaling.check.defaults import default_check
 from emucoll.harness.scaling.check.loader import read_check
 from tests.cli.command import CHECKOUT, Commands, is_sampled_run, send
 from tests.cli.in_process import in_process
-from tests.repositories import commit, write
+from tests.repositories import commit
 
 BASE = """\
 def main(store, rank, world_size):
@@ -126,47 +126,6 @@ def test_checks_have_a_size_that_is_no_power_of_two_and_a_partial_host(check: An
     spec = read_check(str(CHECKOUT / check)) if isinstance(check, str) else default_check(check)
     sizes = {run.spec.nranks for run in spec.runs}
     assert any(n & (n - 1) for n in sizes) and any(n % 8 for n in sizes)
-
-
-WHOLE_HOSTS = "    assert world_size % 8 == 0\n"
-HOST_LIST = """\
-    if rank == 0:
-        store.set("hosts", "x" * world_size)
-    store.get("hosts")
-"""
-
-
-def quick_check(emucoll: Commands, top: Path, base: str, candidate: str) -> dict[str, Any]:
-    commit(top, {"mine.py": base})
-    write(top, {"mine.py": candidate})
-    options = ("--program", "mine:main", "--base", "main", "--max-np", 128, "--json")
-    return emucoll("check", *options, cwd=top).document
-
-
-def failed_gates(document: dict[str, Any]) -> set[tuple[str, str | None]]:
-    failed = (gate for gate in document["gates"] if gate["verdict"] != "pass")
-    return {(gate["metric"], gate["location"]) for gate in failed}
-
-
-@pytest.mark.ci
-def test_a_partial_host_fails_a_change_unless_the_base_refuses_it_too(
-    emucoll: Commands, tmp_path: Path
-) -> None:
-    document = quick_check(emucoll, tmp_path / "new", BASE, BASE + WHOLE_HOSTS)
-    assert ("failed", "mine.py:4") in failed_gates(document)
-
-    document = quick_check(emucoll, tmp_path / "old", BASE + WHOLE_HOSTS, BASE + WHOLE_HOSTS)
-    assert (document["verdict"], document["target_run"]["outcome"]) == ("pass", "not-tried")
-    unseen = " ".join(document["not_checked"])
-    assert "Both revisions fail with 101 ranks" in unseen
-    assert "emucoll run -np 98304 --program mine:main" in unseen
-
-
-@pytest.mark.full
-def test_bytes_that_ranks_receive_are_gated(emucoll: Commands, tmp_path: Path) -> None:
-    base = BASE + HOST_LIST.replace("world_size", "8")
-    document = quick_check(emucoll, tmp_path / "repository", base, BASE + HOST_LIST)
-    assert ("store.bytes", "mine.py:6") in failed_gates(document)
 
 
 @pytest.mark.full

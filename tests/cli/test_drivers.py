@@ -61,6 +61,7 @@ def test_what_python_takes_over(
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("machine", "says"),
     [

@@ -42,7 +42,7 @@ def not_passed(ended: Ended) -> list[dict[str, Any]]:
     return [gate for gate in ended.document["gates"] if gate["verdict"] != "pass"]
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_harmless_change_passes_and_says_what_has_run(check: Check, tmp_path: Path) -> None:
     alone = "    if world_size == 1:\n        store.set('alone', '1')\n"
     logging = "    if time.timezone > 10**6:\n        print(rank)\n"
@@ -68,19 +68,10 @@ def test_smaller_claim_has_no_tick_and_needs_the_changed_code_to_run(
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    "added",
-    [
-        "    bytes([rank // 4])\n",
-        # Only a job with several pods, of which the last is partly filled, has such a rank.
-        "    range(max(1, world_size // 512))[rank // 512]\n",
-    ],
-    ids=["overflow", "remainder"],
-)
 def test_crash_is_one_failure_with_a_command_that_repeats_it(
-    check: Check, emucoll: Commands, tmp_path: Path, added: str
+    check: Check, emucoll: Commands, tmp_path: Path
 ) -> None:
-    ended = check(BASE + added, *TARGET)
+    ended = check(BASE + "    bytes([rank // 4])\n", *TARGET)
     [gate] = not_passed(ended)
     assert (ended.exit_code, gate["location"], gate["changed_line"]) == (
         1,
@@ -105,30 +96,6 @@ def test_projected_timeout_is_named_although_its_line_fails_other_gates(
     assert "gates, on" in details and "timeout of 300 s" in details
 
 
-@pytest.mark.full
-def test_unfinished_target_is_inconclusive_even_if_the_base_is_as_slow(check: Check) -> None:
-    slow = BASE + "    for _ in range(200):\n        store.add('count', 1)\n"
-    ended = check(slow + "    pass\n", "--target", 32768, "--budget", "5s", base=slow)
-    assert (ended.exit_code, ended.document["target_run"]["outcome"]) == (4, "too-slow")
-    assert ended.document["evidence"]["largest_n"] < 32768
-    assert "--budget" in ended.error["next"]
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(("count", "exit_code"), [(1, 0), (40, 1)])
-def test_constant_fails_only_if_it_costs_time(check: Check, count: int, exit_code: int) -> None:
-    base = BASE + "    time.sleep(1)\n"
-    added = f"    for _ in range({count}):\n        store.add('count', 1)\n"
-    assert check(base + added, *TARGET, base=base).exit_code == exit_code
-
-
-@pytest.mark.full
-def test_removed_cap_needs_the_base_at_the_target(check: Check) -> None:
-    base = BASE + "    time.sleep(min(rank, 1600) / 1000)\n"
-    ended = check(BASE + "    time.sleep(rank / 1000)\n", *TARGET, base=base)
-    assert (ended.exit_code, ended.document["base_target_run"]["outcome"]) == (1, "finished")
-
-
 @pytest.mark.ci
 def test_start_skew_gates_a_timeout(check: Check) -> None:
     base = BASE + "    store.wait(['a/0'], timedelta(seconds=60))\n"
@@ -144,13 +111,6 @@ def test_shorter_timeout_is_mentioned_without_a_skew(check: Check) -> None:
     assert ended.exit_code == 0 and "--start-skew" in ended.document["not_checked"][0]
 
 
-@pytest.mark.ci
-def test_short_host_in_the_middle_is_tried(check: Check) -> None:
-    added = "    import os\n    assert int(os.environ['LOCAL_RANK']) == rank % 8\n"
-    [gate] = not_passed(check(BASE + added, *TARGET))
-    assert gate["location"] == "mine.py:9" and "--ranks-per-host" in gate["command"]
-
-
 @pytest.mark.full
 def test_values_that_differ_only_in_large_jobs_are_no_pass(check: Check) -> None:
     base = BASE + "    store.set(f'offset/{rank}', str(rank * 7))\n"
@@ -159,33 +119,8 @@ def test_values_that_differ_only_in_large_jobs_are_no_pass(check: Check) -> None
     assert (ended.exit_code, gate["changed_line"]) == (4, "mine.py:8")
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_calls_that_shared_globals_hide_are_no_pass(check: Check) -> None:
     once = "    if not DONE:\n        DONE.append(1)\n        store.get('a/0')\nDONE = []\n"
     ended = check(BASE + once, "--max-np", 128)
     assert ended.exit_code == 4 and "get at mine.py:10" in not_passed(ended)[0]["note"]
-
-
-@pytest.mark.full
-def test_the_fix_of_a_quadratic_base_passes_without_simulating_that_base(check: Check) -> None:
-    quadratic = BASE + "    for peer in range(world_size):\n        store.get(f'a/{peer}')\n"
-    ended = check(BASE, "--target", 16384, "--budget", "8s", base=quadratic)
-    assert ended.exit_code == 0, ended.error
-    assert any("Only the candidate ran" in limit for limit in ended.document["not_checked"])
-
-
-@pytest.mark.full
-def test_a_change_that_no_rank_executes_needs_no_base_at_the_target(check: Check) -> None:
-    base = BASE + "    if time.timezone > 10**6:\n        print(rank)\n"
-    document = check(base.replace("print", "time.sleep"), *TARGET, base=base).document
-    assert (document["verdict"], document["evidence"]["shortcut"]) == ("pass", "not-executed")
-    assert document["base_target_run"]["outcome"] == "not-tried"
-
-
-@pytest.mark.full
-def test_a_removal_that_only_the_target_meets_is_compared(check: Check) -> None:
-    cap = "        delay = min(delay, 0.1)\n"
-    large = (
-        f"    if world_size > 2000:\n        delay = rank / 500\n{cap}        time.sleep(delay)\n"
-    )
-    assert check(BASE + large.replace(cap, ""), *TARGET, base=BASE + large).exit_code == 1

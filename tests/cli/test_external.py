@@ -124,7 +124,7 @@ def test_a_record_that_changes_on_its_way_is_found(emucoll: Commands, tmp_path: 
         assert {wrong["block"] for wrong in ended.document["wrong_blocks"]} == {3}
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_missing_external_rank_is_named(emucoll: Commands) -> None:
     flags = ("--formation", "nccl-root", "--external-ranks", 3, "--deadline", "10s")
     ended = emucoll("run", "-np", 8, *flags, *RING)
@@ -132,7 +132,7 @@ def test_a_missing_external_rank_is_named(emucoll: Commands) -> None:
     assert "its program has not connected" in ended.error["cause"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_external_rank_with_a_wrong_magic_is_named(emucoll: Commands, tmp_path: Path) -> None:
     """It is an unexpected client: dropped, and the rank has not come."""
     out = tmp_path / "out"

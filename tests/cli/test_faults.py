@@ -135,6 +135,7 @@ def test_killed_while_the_processes_start(emucoll: Commands) -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("formation", "phase", "rank"),
     [
@@ -202,7 +203,7 @@ def test_a_stopped_root_is_named_at_the_deadline(emucoll: Commands) -> None:
     assert ended.err.count("500 in bootstrap.recv") >= 1
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_only_rank_is_named_when_it_never_starts(emucoll: Commands) -> None:
     flags = ("-np", 1, "--deadline", "10s", "--inject", "rank=0:never-start")
     ended = emucoll("run", *flags)

@@ -75,7 +75,7 @@ def test_a_crash_hangs_a_barrier_whose_idle_polls_are_no_points(emucoll: Command
     assert search(emucoll, f"{SAMPLES}:polls_for_all", "--faults", "restart,pause").exit_code == 0
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_restarts_that_repeat_a_long_job_are_no_hang(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text("import time\ndef main(store, rank, n): time.sleep(6)\n")
     options = "--faults", "restart", "--back", "1s", "--deadline", "10s", "--seeds", 12
@@ -93,7 +93,7 @@ def main(store, rank, world_size):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_violation_that_needs_two_faults_is_shown_with_two(emucoll: Commands, tmp_path) -> None:
     (tmp_path / "twice.py").write_text(TWO_FAULTS)
     options = ("--program", "twice:main", "-np", 2, "--seeds", 90, "--json")
@@ -248,6 +248,7 @@ def test_a_torn_file_is_found_accepted_and_seen_to_be_fixed(emucoll: Commands, t
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("program", "flags", "fault"),
     [
@@ -264,7 +265,7 @@ def test_the_faults_follow_from_what_a_program_uses(
     assert violations and fault in violations[0]["command"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_timeout_is_no_violation_if_emucoll_has_chosen_to_outlast_it(emucoll: Commands) -> None:
     ended = search(emucoll, f"{ENDINGS}:gives_up", "--faults", "pause", np=2)
     assert (ended.exit_code, ended.document["search"]["timed_out"]) == (0, 2)

@@ -71,6 +71,7 @@ def test_users_tests_find_the_users_own_modules(installed: Installed) -> None:
     assert "1 passed" in installed("python", "-m", "pytest", "-q", "-p", "no:cacheprovider")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("variables", [{}, {"PYTHONPATH": "."}])
 def test_a_formation_of_a_harness_of_ones_own(
     installed: Installed, variables: dict[str, str]

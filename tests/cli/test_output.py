@@ -77,7 +77,7 @@ def test_a_run_works_with_closed_standard_streams(emucoll: Commands, tmp_path: P
     assert (without_stderr.exit_code, without_stderr.error["rank"]) == (1, 1)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_full_disk_is_reported(emucoll: Commands) -> None:
     with open("/dev/full", "wb") as full:
         no_stdout = emucoll("run", "-np", 4, "--json", stdout=full)

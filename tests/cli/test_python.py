@@ -39,7 +39,7 @@ def test_where_an_event_loop_runs(tmp_path: Path) -> None:
     assert (tmp_path / "kept" / "result.json").is_file()
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_project_returns_what_the_command_prints(tmp_path: Path) -> None:
     stages: list[str] = []
     result = project(

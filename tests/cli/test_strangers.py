@@ -90,6 +90,7 @@ def scan_tcpstore(running: Running, scanner: Scanner) -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "manner",
     [

@@ -126,7 +126,7 @@ def test_the_ranking_is_that_of_full_simulations_at_the_target(tmp_path: Path) -
     assert len(figures) == 6
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_runs_over_sockets_are_ranked_as_by_the_printed_command(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -157,6 +157,7 @@ def test_a_projected_ranking_explains_why_fewer_steps_may_lose(
     switch = "--project" if is_projected else "--no-project"
     verdict = verdict_of(in_process("sweep", *flags, switch, cwd=tmp_path))
     assert ("round trip over the slowest link" in verdict) == is_projected
+    assert ("Published figures disagree" in verdict) == is_projected
     assert ("With bruck, ranks must first get the addresses" in verdict) == is_projected
 
 
@@ -209,6 +210,7 @@ def test_a_single_combination_is_projected_only_on_request(tmp_path: Path) -> No
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "flags",
     [
@@ -275,7 +277,7 @@ def test_programs_are_ranked_at_the_target_and_leave_no_files_of_it(
     assert all(each["seconds"] for each in ranking) and len(list(tmp_path.glob("rank-*"))) == 4
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_what_fails_or_does_not_finish_at_the_target_keeps_nothing_else_from_being_ranked(
     emucoll: Commands, tmp_path: Path
 ) -> None:

@@ -28,6 +28,7 @@ def write(folder: Path, text: str) -> str:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", COMMANDS)
 @pytest.mark.parametrize(
     ("text", "expected"),

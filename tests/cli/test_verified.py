@@ -82,7 +82,7 @@ def test_an_id_that_wraps_around(
     assert f"Ranks 0 and {rank} write different values to the key 'id/0'" in failure["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_key_is_preferred_to_the_wrong_ring(emucoll: Commands, tmp_path: Path) -> None:
     flags = ("--formation", "large:ShortKeys", "--target", 1024)
     ended = emucoll("profile", *flags, "--json", cwd=tmp_path)

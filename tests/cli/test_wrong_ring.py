@@ -104,6 +104,7 @@ def test_two_closed_rings(emucoll: Commands, tmp_path: Path, world: tuple[object
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @in_both_worlds
 def test_a_hang_names_the_wrong_connection(
     emucoll: Commands, tmp_path: Path, world: tuple[object, ...]
@@ -115,6 +116,7 @@ def test_a_hang_names_the_wrong_connection(
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @in_both_worlds
 @pytest.mark.parametrize(
     ("name", "finding"),
@@ -158,7 +160,7 @@ def test_the_ring_of_a_group(emucoll: Commands, tmp_path: Path) -> None:
     assert error["rank"] // 4 == error["peer"] // 4
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_profile_names_the_line(emucoll: Commands, tmp_path: Path) -> None:
     flags = ("--formation", "rings:SplitsLargeJobs", "--target", 400)
     ended = emucoll("profile", *flags, "--json", cwd=tmp_path)

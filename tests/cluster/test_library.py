@@ -9,7 +9,7 @@ from tests.cli.command import Commands
 from tests.cluster.lab import ADDRESSES, HEAD, HOSTS, Lab, assert_ends, wait_until
 from tests.real_nccl import debian_nccl
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 JOB = ("run", "-np", 8, "--ranks-per-host", 2)
 
 
@@ -33,7 +33,6 @@ def test_real_ranks_do_the_same_on_three_hosts(emucoll: Commands, lab: Lab, tmp_
     assert not lab.processes(*HOSTS, running="emucoll-rank")
 
 
-@pytest.mark.full
 def test_a_host_that_is_lost(emucoll: Commands, lab: Lab) -> None:
     flags = ("--library", debian_nccl(), "--inject", "rank=0:never-start", *lab.flags)
     with emucoll.start(*JOB, *flags, prefix=lab.enter(HEAD)) as running:

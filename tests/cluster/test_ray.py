@@ -20,7 +20,7 @@ from tests.cluster.lab import (
 
 RAY = Path(sys.executable).with_name("ray")
 pytestmark = [
-    pytest.mark.ci,
+    pytest.mark.full,
     pytest.mark.alone,  # Ray starts dozens of processes
     pytest.mark.timeout(300),
     pytest.mark.skipif(not RAY.exists(), reason="install the extra [ray]"),
@@ -66,7 +66,6 @@ def test_several_hosts_do_the_same_work_as_one(
     wait_until(lambda: not lab.processes(*HOSTS, running="ray::HostActor"))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("how", ["cut", "actor killed"])
 def test_a_loss(emucoll: Commands, lab: Lab, ray: dict[str, str], how: str) -> None:
     with emucoll.start(*FORMING, "--launcher", "ray", prefix=lab.enter("n1"), env=ray) as running:
@@ -78,7 +77,6 @@ def test_a_loss(emucoll: Commands, lab: Lab, ray: dict[str, str], how: str) -> N
         assert_ends(running, lab, 3, "host n2 was lost")
 
 
-@pytest.mark.full
 def test_a_wrong_token(emucoll: Commands, lab: Lab, ray: dict[str, str]) -> None:
     wrong = ray | {"RAY_AUTH_TOKEN": "wrong"}
     ended = emucoll(
@@ -95,7 +93,6 @@ def test_a_wrong_token(emucoll: Commands, lab: Lab, ray: dict[str, str]) -> None
     assert ended.exit_code in (2, 3) and "RAY_AUTH_TOKEN" in ended.err, ended.err
 
 
-@pytest.mark.full
 def test_no_cluster(emucoll: Commands, lab: Lab) -> None:
     nowhere = {"RAY_TMPDIR": str(lab.folder), "RAY_ADDRESS": ""}
     ended = emucoll("run", "-np", 8, "--launcher", "ray", prefix=lab.enter("n1"), env=nowhere)

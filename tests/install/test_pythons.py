@@ -24,16 +24,14 @@ LAYER_TESTS = (
     "tests/interop/test_script_files.py",
     "tests/interop/test_script_native.py",
 )
-PARTS = 8
-"""All these tests together would take longer than a single test may."""
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
 REQUIREMENTS = (*PROJECT["dependencies"], "hypothesis", "pytest", "pytest-timeout")
 """emucoll itself comes from the checkout, so that all checkouts can share an environment."""
 
 
-@pytest.mark.parametrize("part", range(1, PARTS + 1))
+@pytest.mark.parametrize("tests", LAYER_TESTS)
 @pytest.mark.parametrize("version", PYTHONS)
-def test_the_layer_works_under(version: str, part: int, tmp_path: Path) -> None:
+def test_the_layer_works_under(version: str, tests: str, tmp_path: Path) -> None:
     if version == sysconfig.get_python_version():
         pytest.skip(f"the tests themselves run under Python {version}")
     try:
@@ -44,7 +42,7 @@ def test_the_layer_works_under(version: str, part: int, tmp_path: Path) -> None:
     environment.pop("EMUCOLL_TEST_TORCH", None)  # that one is for this Python
     options = ("-m", "", "-p", "no:cacheprovider", "--basetemp", tmp_path / "tests")
     done = subprocess.run(
-        [python, "-m", "pytest", *options, "--part", f"{part}/{PARTS}", *LAYER_TESTS],
+        [python, "-m", "pytest", *options, tests],
         cwd=CHECKOUT,
         env=environment,
         stdout=subprocess.PIPE,

@@ -186,6 +186,7 @@ def test_ranks_form_the_ring(library: Path, nroots: int) -> None:
         assert following.came_from == rank
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("nroots", [1, 3])
 @pytest.mark.parametrize("seed", range(3))
 def test_our_root_does_what_the_real_one_does(library: Path, nroots: int, seed: int) -> None:
@@ -253,6 +254,7 @@ def visit(unique_id: UniqueId, hello: bytes) -> None:
         stranger.sendall(hello)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("size", "who"),
     [

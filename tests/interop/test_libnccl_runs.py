@@ -42,6 +42,7 @@ def forming_bytes(n: int, check_in_bytes: int, check_ins: int) -> int:
     return check_ins * (12 + 4 + check_in_bytes) + 12 * n
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("version", "formation", "n"),
     covering_pairs(product(OWN, ["nccl-root", "nccl-root-2.22"], [64, 257])),

@@ -12,7 +12,7 @@ from tests.cli.command import Commands
 from tests.cli.conftest import emucoll as emucoll
 from tests.interop.test_library_run import run
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
 
 def test_the_logs_of_sixteen_real_ranks_calibrate_a_cluster(

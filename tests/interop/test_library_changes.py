@@ -54,6 +54,7 @@ def test_a_formation_through_the_store_and_logarithmic_steps(run: Runs, nranks: 
     assert 2 * steps < bootstrap["chain"] < 8 * steps
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("nranks", [40, *SIZES])
 @pytest.mark.parametrize("fault", ["wrong-slot", "missing-step"])
 def test_a_wrong_allgather_fails_with_its_rank(run: Runs, fault: str, nranks: int) -> None:
@@ -190,6 +191,7 @@ def test_hangs_say_who_waits_for_whom(run: Runs) -> None:
     assert "rank 996 waits for a key of the store" in no_key["cause"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("fault", "exit_code", "text", "function"),
     [

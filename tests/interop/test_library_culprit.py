@@ -34,6 +34,7 @@ ssize_t send(int fd, const void *data, size_t size, int flags) {
 WITHOUT_PEERS = "int ncclCommInitRank(void) { return 0; }"
 
 
+@pytest.mark.full
 def test_another_protocol_is_not_a_failure(emucoll: Commands, tmp_path: Path) -> None:
     library = build_small_nccl(tmp_path)
     error = error_of(emucoll("run", "--library", library, *ONE_REAL, "--json"), 2)
@@ -152,6 +153,7 @@ def test_counts_of_another_protocol_are_left_out(emucoll: Commands, tmp_path: Pa
     assert {"other-framing", "other-allgathers"} <= ended.warnings.keys()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("sizes", "warning"), [("99", "other-framing"), ("16, 32, 64", "other-allgathers")]
 )

@@ -40,6 +40,7 @@ def test_the_ranks_connect_without_changing_the_figures(emucoll: Commands, tmp_p
     assert all(f"{peer} -> 0[0] [receive] via NET" in log for peer in ("2[0]", "3[1]"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("fault", "text"),
     [

@@ -100,6 +100,7 @@ def test_a_rank_that_hangs_is_told_from_those_that_wait(emucoll: Commands, tmp_p
     assert error["rank"] == 3 and "planted_before" in error["evidence"]
 
 
+@pytest.mark.full
 def test_stacks_of_a_hanging_run_are_where_the_answer_says(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -117,6 +118,7 @@ def test_stacks_of_a_hanging_run_are_where_the_answer_says(
     assert "planted_before" in (out / "nccl-logs" / "rank-3.log").read_text()
 
 
+@pytest.mark.full
 def test_a_sweep_is_not_resumed_after_an_edit_of_a_file_that_nccl_reads(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -206,6 +208,7 @@ def test_a_shared_library_that_links_cuda_dynamically(emucoll: Commands, tmp_pat
 ENDS = {"success": 0, "ctrl-c": 130, "rank killed": 3, "deadline": 3, "command killed": -9}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_isolated", [pytest.param(True, marks=pytest.mark.full), False])
 @pytest.mark.parametrize(
     "end", [pytest.param(e, marks=pytest.mark.full) if e == "deadline" else e for e in ENDS]

@@ -47,8 +47,9 @@ def nccl_with(statement: str, folder: Path) -> Path:
     return compile_shared(source, folder / "libmine.so", "-g", "-Wl,--no-as-needed", nccl)
 
 
+@pytest.mark.full
 @needs_perf
-@pytest.mark.parametrize("is_small", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.parametrize("is_small", [True, False])
 def test_the_ring_check_is_named_and_plotted_and_its_plan_saved(
     tmp_path: Path, is_small: bool
 ) -> None:

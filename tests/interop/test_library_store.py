@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.cases import in_full_tier
 from tests.cli.command import Commands
 from tests.cli.conftest import emucoll as emucoll
 from tests.interop.test_library_changes import Runs
@@ -51,7 +50,8 @@ def test_the_verdict_names_ncclx_and_its_store(emucoll: Commands, library: Path)
     assert "The root" not in text
 
 
-@pytest.mark.parametrize("cluster", [*in_full_tier(CLUSTER), f"{CLUSTER}+store_read=180us"])
+@pytest.mark.full
+@pytest.mark.parametrize("cluster", [CLUSTER, f"{CLUSTER}+store_read=180us"])
 def test_the_store_and_two_threads_take_as_long_as_emulated_ranks(
     emucoll: Commands, run: Runs, cluster: str
 ) -> None:

@@ -9,7 +9,6 @@ import pytest
 
 from emucoll.harness.diagnosis.lab.torchrun_jobs import reserved_port
 from emucoll.harness.diagnosis.lab.torchrun_plans import FAULTS
-from tests.cases import in_full_tier
 from tests.cli.command import Commands
 from tests.interop.test_torch import torch_path as torch_path
 
@@ -25,7 +24,8 @@ def run_lab(set_name: str, seed: int, env: dict[str, str], folder: Path) -> dict
     return {trial["view"]: trial["outcome"] for trial in document["trials"]}
 
 
-@pytest.mark.parametrize("seed", [1, *in_full_tier(2, 3, 4, 5, 6)])
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_the_culprit_of_a_failing_job_is_named(
     torch_path: dict[str, str], tmp_path: Path, seed: int
 ) -> None:

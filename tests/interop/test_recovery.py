@@ -167,6 +167,7 @@ def main(_, rank, world_size):
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("faults", "is_ok"),
     [
@@ -229,7 +230,7 @@ def outcomes_in(output: str) -> list[str]:
     return [line.partition("outcome: ")[2] for line in output.splitlines() if "outcome: " in line]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_server_lives_as_long_as_pytorchs(emucoll: Commands, torch_path, tmp_path: Path) -> None:
     (tmp_path / "servers.py").write_text(SERVERS)
     environment = {"PYTHONPATH": f"{torch_path['PYTHONPATH']}:{tmp_path}"}
@@ -262,7 +263,7 @@ def main(store, rank, world_size):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(("version", "writes_in_place"), [("0.7.0", True), ("0.8.0", False)])
 def test_a_save_of_safetensors_is_torn_if_the_library_writes_in_place(
     emucoll: Commands, tmp_path: Path, version: str, writes_in_place: bool

@@ -25,6 +25,7 @@ def test_the_operators_of_cuda_compute_what_those_of_the_cpu_do(tmp_path: Path) 
     assert Scripts(tmp_path).command("run", "-np", 16, *options).document["error"] is None
 
 
+@pytest.mark.full
 def test_a_large_model_trains_without_its_memory(tmp_path: Path) -> None:
     body = """
         import resource

@@ -9,6 +9,7 @@ from tests.interop.script_runs import Scripts
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 
+@pytest.mark.full
 def test_only_unnoticed_overflows_of_large_groups_count(tmp_path: Path) -> None:
     body = """
         def add_up(*values, dtype=torch.float16):

@@ -257,6 +257,7 @@ NATIVE_CALLS = """
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", CONFINED)
 def test_the_search_of_a_program_and_its_replay_are_confined(how: str, tmp_path: Path) -> None:
     job = Job(tmp_path, how)

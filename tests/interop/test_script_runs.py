@@ -53,6 +53,7 @@ def test_a_module_runs_as_under_torchrun_until_a_function(tmp_path: Path) -> Non
     assert (call["group_size"], call["answer"]) == (4096, "fitted")
 
 
+@pytest.mark.full
 def test_too_few_chosen_ranks_make_a_failure_undecided(tmp_path: Path) -> None:
     body = """
         total = torch.tensor(rank * rank % 1009, device="cuda")

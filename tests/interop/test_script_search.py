@@ -33,6 +33,7 @@ def search(emucoll: Commands, torch_path: dict[str, str], tmp_path: Path):
     return run
 
 
+@pytest.mark.full
 def test_a_checkpoint_of_two_saves_is_found_although_it_loads(search) -> None:
     ended = search("two-files")
     [violation] = ended.document["violations"]

@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cases import in_full_tier
 from tests.interop.script_runs import Scripts, torch_environment
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
 NRANKS = 3
 # The ranks import PyTorch at different speeds, so they meet before the short timeout begins.
@@ -96,20 +95,8 @@ def run_under_torchrun(
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
 
 
-@pytest.mark.parametrize(
-    ("name", "is_broken"),
-    [
-        ("ring of sends", True),
-        *in_full_tier(
-            *(
-                (name, is_broken)
-                for name in PAIRS
-                for is_broken in (False, True)
-                if (name, is_broken) != ("ring of sends", True)
-            )
-        ),
-    ],
-)
+@pytest.mark.parametrize("is_broken", [False, True])
+@pytest.mark.parametrize("name", PAIRS)
 def test_the_outcome_is_that_of_torchrun(name: str, is_broken: bool, tmp_path: Path) -> None:
     scripts, (template, broken, correct) = Scripts(tmp_path), PAIRS[name]
     gap = broken if is_broken else correct
@@ -127,7 +114,6 @@ def test_the_outcome_is_that_of_torchrun(name: str, is_broken: bool, tmp_path: P
     assert ended.exit_code == is_broken, ended.document["error"]
 
 
-@pytest.mark.full
 def test_gloo_divides_the_bytes_of_an_all_to_all(tmp_path: Path) -> None:
     body = """
         sent = torch.arange(12, dtype=torch.uint8) + 100 * rank

@@ -147,6 +147,7 @@ def test_a_correct_script_passes(name: str, tmp_path: Path) -> None:
         assert not list(Path("/dev/shm").glob("pymp-*-arrived"))
 
 
+@pytest.mark.full
 def test_pytorchs_barrier_after_each_group_counts_all_ranks(tmp_path: Path) -> None:
     """The ranks that emucoll adds have to catch up through the earlier barriers."""
     body = f"""os.environ["TORCH_DIST_INIT_BARRIER"] = "1"
@@ -173,13 +174,8 @@ while True:
 }
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=() if name == "retries" else pytest.mark.full)
-        for name in WAITS_IN_VAIN
-    ],
-)
+@pytest.mark.full
+@pytest.mark.parametrize("name", WAITS_IN_VAIN)
 def test_a_wait_for_absent_ranks_is_undecided_before_the_deadline(
     name: str, tmp_path: Path
 ) -> None:
@@ -188,6 +184,7 @@ def test_a_wait_for_absent_ranks_is_undecided_before_the_deadline(
     assert (ended.exit_code, ended.error["code"]) == (4, "undecided")
 
 
+@pytest.mark.full
 def test_ranks_that_broadcast_in_turn_stand_for_the_later_ones(tmp_path: Path) -> None:
     body = """
     for sender in range(n):

@@ -39,9 +39,9 @@ def emucoll(tmp_path: Path) -> Commands:
     ("n", "what"),
     [
         (64, "--formation tcpstore --restarts 2"),
-        (2048, "--formation tcpstore --steps 1"),
-        (300, "--plan pytorch --steps 2"),
         *in_full_tier(
+            (2048, "--formation tcpstore --steps 1"),
+            (300, "--plan pytorch --steps 2"),
             (1, "--formation tcpstore"),
             (16_384, "--formation tcpstore --steps 1"),
             (100, "--plan pytorch --steps 2"),

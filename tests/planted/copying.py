@@ -92,7 +92,7 @@ def keeps_a_table(store: Any, rank: int, world_size: int) -> None:
     """A rank's table is too small for its memory to be fitted, and takes a millisecond to fill."""
     table = [str(peer) for peer in range(world_size if world_size > 8 * LARGE else world_size // 8)]
     barrier(store, "done", world_size)
-    assert table
+    store.set(f"size/{rank}", str(len(table)))  # or most ranks might skip the table
 
 
 class BeforeForming(TcpStoreRing):

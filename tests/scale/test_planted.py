@@ -12,10 +12,9 @@ import pytest
 
 import tests.planted
 from emucoll.harness.scaling.profile import known_bottlenecks as causes
-from tests.cases import in_full_tier
 from tests.cli.command import Commands
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
 
 PLANTED = Path(tests.planted.__file__).parent
 SMALL, MIDDLE, LARGE = "16,32,64,128,256", "32,64,128,256,512", "128,256,512,1024,2048"
@@ -98,13 +97,12 @@ def assert_is_named_first(case: Case, folder: Path) -> None:
         assert verdict["cause"].startswith(case.known)
 
 
-@pytest.mark.parametrize("name", ["fixed-stagger", *in_full_tier("hot-key")])
+@pytest.mark.parametrize("name", ["fixed-stagger", "hot-key"])
 def test_a_planted_bottleneck_is_named_first_at_4096_ranks(name: str, tmp_path: Path) -> None:
     """These dominate early. Simulating a user's formation with 98,304 ranks takes minutes."""
     assert_is_named_first(PLANTED_CASES[name]._replace(sizes=SMALL, target=4096), tmp_path)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", ["slow-root", "small-backlog", "scanning-store"])
 def test_a_planted_bottleneck_is_named_first(name: str, tmp_path: Path) -> None:
     assert_is_named_first(PLANTED_CASES[name], tmp_path)
@@ -140,12 +138,10 @@ def assert_has_published_bottleneck(known: Release, folder: Path) -> None:
         assert (fastest["phase"], fastest["law"]) == (known.fastest, "n²"), fastest["text"]
 
 
-@pytest.mark.full
 def test_nccl_2_22_has_its_published_bottleneck(tmp_path: Path) -> None:
     assert_has_published_bottleneck(RELEASES["stagger"], tmp_path)
 
 
-@pytest.mark.full
 def test_without_a_planted_bottleneck_the_allgathers_dominate(tmp_path: Path) -> None:
     sizes = ("-np", LARGE, "--target", 98_304, "--repeat", 2)
     verdict = profiled(tmp_path, "--plan", "ncclx", *sizes)["verdict"]

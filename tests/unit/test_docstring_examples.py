@@ -24,6 +24,7 @@ COMMAND = re.compile(r"Saved as `mine.py`, it runs with\s+`(?P<command>[^`]+)`")
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "documented",
     [api, testing, Formation, Rank, Job, Schedule, Comm, Plan, views],

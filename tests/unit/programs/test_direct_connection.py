@@ -179,7 +179,7 @@ def compare(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
     assert seen["direct"] > seen["as bytes"] > 0 and seen["finished"] > seen["failed"] > 0, seen
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.timeout(600)  # a hundred runs, beside the heavy tests of `make test-all`
 def test_random_programs_have_the_same_results(monkeypatch: pytest.MonkeyPatch) -> None:
     compare(range(50), monkeypatch)

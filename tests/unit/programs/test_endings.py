@@ -46,6 +46,7 @@ def line_with(text: str) -> str:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "ending",
     [

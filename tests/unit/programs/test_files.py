@@ -38,6 +38,7 @@ def with_copy_file_range(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", samples.COPIES)
 @pytest.mark.parametrize(("operation", "left"), [("write", ""), ("half-write", "12")])
 def test_a_crash_tears_a_copy(way: str, operation: str, left: str, monkeypatch) -> None:

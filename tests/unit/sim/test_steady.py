@@ -38,6 +38,7 @@ def played(times: Times, each: Band) -> Times:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(30))
 def test_a_jump_equals_simulating_every_round(seed: int) -> None:
     """Weights from few values, so that many cycles take equally long."""

@@ -74,6 +74,7 @@ def test_random_operations_observe_what_the_kernel_shows(
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("workload", ["script", "program"])
 def test_the_standard_library_keeps_no_original_function(workload: str, job: Path) -> None:
     search = Path(__file__).with_name("missed_references.py")

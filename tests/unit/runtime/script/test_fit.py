@@ -76,6 +76,7 @@ REGULAR_OBJECTS = {
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", REGULAR_OBJECTS)
 def test_regular_objects_are_predicted_for_every_rank(name):
     contribute = REGULAR_OBJECTS[name]

@@ -43,6 +43,7 @@ def _edited(lines: str, old: str, new: str, options: str = _TARGET) -> Change:
 
 _CAP = "        delay = min(delay, 0.1)\n"
 _LARGE = f"    if world_size > 2000:\n        delay = rank / 500\n{_CAP}        time.sleep(delay)\n"
+_WHOLE_HOSTS = "    assert world_size % 8 == 0\n"
 _BARRIER = """\
     for step in range(rank.bit_length()):
         store.add(f"level/{step}", 1)
@@ -79,6 +80,8 @@ CHANGES = {
     "program-overflow": _appended("", "    bytes([rank // 4])\n"),
     "program-remainder": _appended("", "    range(max(1, world_size // 512))[rank // 512]\n"),
     "program-short-host": _appended("", "    assert int(os.environ['LOCAL_RANK']) == rank % 8\n"),
+    "program-whole-hosts": _appended("", _WHOLE_HOSTS, _QUICK),
+    "program-both-need-whole-hosts": _appended(_WHOLE_HOSTS, _WHOLE_HOSTS + "    pass\n", _QUICK),
     "program-late-rank": _edited(_IN_ORDER, "PEER = 1", "PEER = 2", _QUICK),
     "program-removed-cap": _edited(
         "    time.sleep(min(rank, 1600) / 1000)\n", "min(rank, 1600)", "rank"

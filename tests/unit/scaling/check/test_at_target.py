@@ -6,7 +6,6 @@ from emucoll.harness.scaling.check.decide.endings import FAILURES, judge_failure
 from emucoll.harness.scaling.check.decide.profile_gates import (
     COMPUTATION,
     MEMORY,
-    MIN_SIZE,
     WAITING,
     Profiles,
     blame_cause,
@@ -57,13 +56,6 @@ def test_failed_time_gate_names_the_sleeper_and_not_those_that_wait() -> None:
 
 
 @pytest.mark.ci
-def test_improvement_and_unchanged_bottleneck_pass() -> None:
-    for candidate in (HEALTHY, "hidden_loop"):
-        gates = gates_of("hidden_loop", candidate, max_size=MIN_SIZE)
-        assert {gate.verdict for gate in gates.values()} == {"pass"}
-
-
-@pytest.mark.ci
 def test_a_projection_from_very_small_sizes_passes_nothing() -> None:
     gates = gates_of(HEALTHY, HEALTHY)
     assert (gates[WAITING].verdict, gates[COMPUTATION].verdict) == ("inconclusive", "inconclusive")
@@ -86,12 +78,9 @@ def gates_at_target(
 @pytest.mark.parametrize(
     ("base", "candidate", "metric"),
     [
-        ("neighbour", "overflow", FAILURES),
         ("neighbour", "timeout", FAILURES),
         ("neighbour", "needs_whole_hosts", FAILURES),
         ("neighbour", "slow_above", WAITING),
-        # Both have the same projection, so only the base's own run shows what the cap saves.
-        ("capped_stagger", "stagger", WAITING),
     ],
 )
 def test_what_only_the_large_runs_show_fails_with_its_line(

@@ -8,6 +8,7 @@ from emucoll.harness.scaling.check.decide.decision import decide, next_runs
 from emucoll.harness.scaling.check.explain.report import build_report
 from emucoll.harness.scaling.check.schema import RULES, CheckResult
 from tests.unit.scaling.check import recorded
+from tests.unit.scaling.check.changes import CHANGES
 
 CASES = {
     "program-readme": ("pass", "job-unchanged"),
@@ -23,6 +24,8 @@ CASES = {
     "program-overflow": ("fail", "works"),
     "program-remainder": ("fail", "works"),
     "program-short-host": ("fail", "works"),
+    "program-whole-hosts": ("fail", "works"),
+    "program-both-need-whole-hosts": ("pass", "bound"),
     "program-removed-cap": ("fail", "bound"),
     "program-cap-of-large-jobs": ("fail", "bound"),
     "program-received-bytes": ("fail", "growth"),
@@ -71,6 +74,38 @@ def test_verdict_and_rule(name: str) -> None:
     assert all(gate.rule in RULES for gate in found.gates)
     assert (next_runs(evidence) is None) == (rule != "interrupted")
     assert evidence == recorded.load(name), "deciding has changed the evidence"
+
+
+@pytest.mark.parametrize(
+    ("name", "metric", "code"),
+    [
+        ("program-forty-more-requests", "ranks.requests", "store.add"),
+        ("program-received-bytes", "store.bytes", "store.get('hosts')"),
+        ("program-overflow", "target.failures", "bytes("),
+        ("program-remainder", "target.failures", "rank // 512"),
+        ("program-short-host", "failed", "LOCAL_RANK"),
+        ("program-whole-hosts", "failed", "world_size % 8"),
+        ("program-removed-cap", "target.waiting_s", "time.sleep"),
+        ("program-quadratic-loop", "target.computation_s", "sum("),
+    ],
+)
+def test_a_failed_gate_names_the_planted_line(name: str, metric: str, code: str) -> None:
+    gates = decide(recorded.load(name)).gates
+    gate = next(gate for gate in gates if (gate.metric, gate.verdict) == (metric, "fail"))
+    file, number = gate.location.split(":")
+    assert file.endswith("mine.py")
+    assert code in CHANGES[name].candidate.splitlines()[int(number) - 1]
+
+
+@pytest.mark.parametrize(
+    ("name", "limit"),
+    [
+        ("program-both-need-whole-hosts", "Both revisions fail with 101 ranks"),
+        ("program-fix-of-quadratic", "Only the candidate ran"),
+    ],
+)
+def test_a_pass_says_what_it_has_not_compared(name: str, limit: str) -> None:
+    assert any(limit in text for text in decide(recorded.load(name)).limits)
 
 
 @pytest.mark.parametrize(

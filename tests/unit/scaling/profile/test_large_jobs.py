@@ -70,6 +70,7 @@ def is_within(factor: float, first: float | None, second: float) -> bool:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("option", "name"),
     [("program", "between_barriers"), ("formation", "InLeaders"), ("allgather", "in_ring")],
@@ -105,7 +106,7 @@ def test_a_healthy_loop_stays_linear() -> None:
     assert slowest_computation(4096, program=f"{PLANTED}:healthy").seconds.law == "n"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_finished_run_of_an_allgather_keeps_its_computation() -> None:
     """That run computes the AllGather from its messages, which take milliseconds."""
     result, failure = profile_with_target(1536, allgather=f"{PLANTED}:in_root")
@@ -186,7 +187,7 @@ def test_an_unfinished_line_counts_only_if_it_is_slower_than_expected(
     assert times_s.get(LINE) == ({4096: pytest.approx(seconds / 4096)} if is_used else None)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_line_at_which_all_ranks_together_fill_the_memory_is_not_blamed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

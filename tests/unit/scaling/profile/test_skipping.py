@@ -29,6 +29,7 @@ def observe(name: str, kind: str = "program") -> Observation:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "name", "computing_s"),
     [

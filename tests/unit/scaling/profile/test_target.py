@@ -124,6 +124,7 @@ def test_the_wait_for_a_task_that_has_failed_is_no_time_of_the_job() -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "target", "fails", "is_near"),
     [
@@ -223,7 +224,7 @@ def test_an_allgather_for_powers_of_two_fails_at_the_target() -> None:
     assert source_at(target_run_of(result).location).endswith("# doubling")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_branch_that_never_ran_is_in_the_verdict() -> None:
     result = small_profile(program=f"{PLANTED}:branches", max_size=128)
     [unseen] = result.unseen_branches  # rank 77 has not counted its lines, but has run
