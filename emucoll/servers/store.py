@@ -71,7 +71,7 @@ class StoreServer:
         """The unexpected clients that are connected now."""
         self.spans: SpanLog | None = None
         """Records when requests were handled. The protocol does not identify the sending rank."""
-        self.on_batch: Callable[[Request], object] | None = None
+        self.on_batch: Callable[[Channel, Request], None] | None = None
         """Called before a request of several keys is handled, so that a model can charge for it."""
         silence = f"sent nothing valid for {handshake_s:g} s"
         self._newcomers = Overdue(clock, handshake_s, silence, self.dropped)
@@ -146,7 +146,7 @@ class StoreServer:
                 if self.on_batch is not None:
                     for request in parser.completed:
                         if len(request.keys) > 1:
-                            self.on_batch(request)
+                            self.on_batch(channel, request)
                 requests, are_left = iter(parser.completed), True
                 while are_left:
                     replies: list[bytes] = []

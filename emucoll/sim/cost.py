@@ -50,7 +50,7 @@ def wire_bytes(batch: Request) -> int:
 
 @dataclass(frozen=True, kw_only=True)
 class BatchCosts:
-    """The CPU seconds of the keys of a program's batch (`wait`, `check`, `multi_get`, `multi_set`).
+    """The CPU seconds of the keys of a user's batch (`wait`, `check`, `multi_get`, `multi_set`).
     The first key is part of the cost of any request.
     """
 

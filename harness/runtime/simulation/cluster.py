@@ -37,13 +37,16 @@ from emucoll.harness.spec.group_plan import group_phase_name
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.profiles.jitter import Jitter
 from emucoll.harness.spec.resolved import Resolved
-from emucoll.net.base import Address
+from emucoll.loading import is_path
+from emucoll.net.base import Address, Channel
 from emucoll.net.kernel_limits import STORE_BACKLOG
 from emucoll.net.waits import DirectTask
+from emucoll.plans.steps import Lookup
 from emucoll.rank import Job, Rank, Ring
 from emucoll.servers.root import RootServer
 from emucoll.servers.root_state import state_of_root
 from emucoll.servers.store import StoreServer
+from emucoll.sim.channel import VirtualChannel
 from emucoll.sim.faults import Links
 from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.network import Serial, VirtualNetwork, VirtualWorld
@@ -52,6 +55,7 @@ from emucoll.sim.rounds import Noise, Times, latencies_between, wires
 from emucoll.spans import PER_CLIENT, SpanLog
 from emucoll.trace import Timed, Unmetered
 from emucoll.wire.nccl import UniqueId, root_ranks
+from emucoll.wire.tcpstore import Request
 
 WORKER = "worker 0"
 """The name under which all ranks are reported, as if one worker had run them."""
@@ -245,14 +249,24 @@ class SimulatedCluster:
     def _serve_store(self, network: VirtualNetwork) -> Address:
         listener = network.listen(STORE_BACKLOG, self._store_address)
         self.store = self._make_store(network)
-        if self.resolved.workload.makes_own_calls:  # replies and later reads wait for the busy CPU
-            self.store.on_batch = lambda request: network.cpu.spend(
-                self.loop.time(), network.costs.batch.store_s(request)
-            )
+        if self.resolved.workload.makes_own_calls or is_path(self.spec.formation):
+            self.store.on_batch = self._charge_batch
         self._store_task = DirectTask(self._serve("store", self.store.serve(listener)))
         self._server_tasks.append(self._store_task)
         self._store_address = listener.address
         return listener.address
+
+    def _charge_batch(self, channel: Channel, request: Request) -> None:
+        """Keep the store's CPU busy with the keys of a user's request. emucoll's own lookup of
+        addresses is left out, so that it costs the same after every formation.
+        """
+        assert isinstance(channel, VirtualChannel)
+        for step in self.plan.steps:
+            if isinstance(step, Lookup):
+                client = self.ranks[channel.peer.network.number]
+                if self.trace.names[client.phase] == step.phase:
+                    return
+        channel.network.cpu.spend(self.loop.time(), channel.network.costs.batch.store_s(request))
 
     @property
     def is_store_up(self) -> bool:

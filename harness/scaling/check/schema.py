@@ -34,9 +34,9 @@ RULES: dict[Rule, str] = {
     "bound, and is inconclusive until then.",
     "clear-value": "For a default gate with a slack, one measurement passes if it uses at most "
     "half of the allowed rise, and fails at three times the bound.",
-    "constant-rise": "Work that is above its bound gets the verdict of the times at the largest "
-    "size if it has risen by the same amount for each rank at every size, or if the simulated job "
-    "has become a third faster. Without these times, or with a check file, it fails.",
+    "constant-rise": "More work may be harmless if each rank adds the same amount at every size, "
+    "or if the simulated job has become a third faster. It then fails only if a time fails at the "
+    "largest size. Without these times, or with a check file, it always fails.",
     "unseen-work": "More child processes than allowed are inconclusive, since their work is not "
     "seen.",
     "no-projection": "A time at the target is inconclusive if neither a run nor a fit supports it, "

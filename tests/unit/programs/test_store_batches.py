@@ -1,4 +1,4 @@
-"""What the keys of a program's batch cost in virtual time."""
+"""What the keys of a user's batch cost in virtual time."""
 
 import re
 from pathlib import Path
@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 
 from emucoll.api import run, spec
+from emucoll.formation.store_client import StoreClient
+from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.profiles.loader import bundled_names
 from emucoll.sim.cost import BatchCosts
@@ -106,3 +108,26 @@ def test_a_file_without_the_section_has_the_measured_costs(name: str, tmp_path: 
     assert all(bundled.profile.values[f"store.{cost}"].source for cost in COSTS)
     default = find_cluster(str(file), 1).costs().batch
     assert vars(default) == pytest.approx(vars(bundled.costs().batch))
+
+
+class ReadsAllKeys(TcpStoreRing):
+    async def form(self, rank: Any, job: Any) -> Any:
+        store = await StoreClient.open(rank, job)
+        await store.set(b"mine", b"1")
+        await store.multi_get((b"mine",) * 50, 1)
+        store.close()
+        return await super().form(rank, job)
+
+
+class Unchanged(TcpStoreRing):
+    pass
+
+
+@pytest.mark.parametrize(("name", "lookups"), [("ReadsAllKeys", 8 * 2 * 49), ("Unchanged", 0)])
+def test_the_store_looks_up_each_key_of_a_users_formation(
+    name: str, lookups: int, tmp_path: Path
+) -> None:
+    """Each rank sends its keys in a WAIT and in a MULTI_GET. The AllGather's lookup stays free."""
+    options = {"np": 8, "formation": f"{__name__}:{name}", "allgather": "recursive-doubling"}
+    free, costly = (run_with(tmp_path, cost, **options).total_s for cost in (None, "lookup"))
+    assert costly - free == pytest.approx(lookups * 1e-3, rel=0.01)

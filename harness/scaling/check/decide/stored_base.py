@@ -10,6 +10,7 @@ from emucoll.harness.scaling.check.decide.records import RunRecord
 from emucoll.harness.scaling.check.schema import Baseline
 from emucoll.harness.scaling.check.spec import CheckSpec, Run
 from emucoll.harness.spec.profiles.clusters import CLUSTER_REVISION, first_revision_of
+from emucoll.loading import is_path
 
 
 def compared_metrics(spec: CheckSpec) -> list[str]:
@@ -24,6 +25,8 @@ def older_cluster(baseline: Baseline, run: Run) -> str | None:
     if name is None or baseline.cluster_revision == CLUSTER_REVISION:
         return None
     older = first_revision_of(name)
+    if is_path(run.spec.formation):  # the keys of its batches took no time then
+        older += "+store.parse=0s+store.lookup=0s"
     return None if older == name else older
 
 

@@ -53,8 +53,9 @@ def _describe_allgathers(*runs: SizeRun) -> str:
     old_steps, new_steps = (run.counts["allgather.steps"] for run in runs)
     old, new = (format_duration(run.allgather_s or 0.0) for run in runs)
     return (
-        f"The AllGather has {new_steps:,} steps, and had {old_steps:,}. In the job, where ranks "
-        f"begin at different times, it takes {new} instead of {old} after the last has begun."
+        f"In the job, where ranks begin at different times, the AllGather takes them a mean of "
+        f"{new} instead of {old} after the last has begun. It has {new_steps:,} steps instead of "
+        f"{old_steps:,}."
     )
 
 

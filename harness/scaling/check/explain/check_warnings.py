@@ -107,9 +107,9 @@ def _about_baseline(found: Findings) -> dict[str, str]:
         )
     if any(older_cluster(baseline, run) for run in spec.runs):
         texts["older-cluster"] = (
-            "The cluster was simulated as it was when the baseline was made. All built-in clusters "
-            "now have a link that a host's ranks share, and the measured cost of the store. To "
-            f"include these, run {update}."
+            "The cluster was simulated as it was when the baseline was made. The model now has a "
+            "link that a host's ranks share, and more of the store's costs. To include these, run "
+            f"{update}."
         )
     return texts
 

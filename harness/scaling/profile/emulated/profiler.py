@@ -111,8 +111,8 @@ class EmulatedProfiler(Profiler):
     limits = (
         "The work of the GPU is not modelled. The built-in plans also leave out NCCL's topology "
         "search and its connections to peers, so their phases topo and connections are incomplete. "
-        "Measured values are extrapolated far beyond the sizes that were run. Simulated times "
-        "depend on the values in the cluster file."
+        "Projected values are extrapolated from the sizes that were run. Simulated times depend on "
+        "the values in the cluster file."
     )
 
     def prepare(self, progress: Progress) -> None:

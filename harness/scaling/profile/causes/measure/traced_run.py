@@ -127,7 +127,7 @@ class TracedRun(VirtualRun):
 
     @property
     def batches(self) -> Mapping[Site, Batches]:
-        """The requests of several keys, for which only a program's store takes extra time."""
+        """The requests of several keys, which take extra time only in a user's code."""
         if isinstance(self.store, TracedStore) and self.store.on_batch is not None:
             return dict(self.store.batches)
         return {}
