@@ -38,9 +38,8 @@ def test_an_exception_is_exit_1_with_rank_and_traceback(
 
 def test_the_code_of_the_guide_is_that_of_the_examples() -> None:
     examples = (CHECKOUT / "examples" / "allgathers.py").read_text()
-    for name in ("doubling.py", "leaders.py"):
-        shown = file_in("guides/write-an-allgather.md", name)
-        assert shown[shown.index("async def") :] in examples
+    shown = file_in("guides/write-an-allgather.md", "doubling.py")
+    assert shown[shown.index("async def") :] in examples
 
 
 @pytest.mark.full

@@ -1,11 +1,12 @@
 """Plans by name and one's own: as the docs show, and mistaken."""
 
+import shutil
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.cli.command import Commands
+from tests.cli.command import CHECKOUT, Commands
 from tests.cli.in_process import in_process, refusal
 from tests.documented import file_in
 
@@ -26,7 +27,7 @@ def test_the_plan_of_the_docs_as_shown(emucoll: Commands, tmp_path: Path) -> Non
 
 @pytest.mark.full
 def test_the_plan_with_coroutines_as_shown(emucoll: Commands, tmp_path: Path) -> None:
-    (tmp_path / "leaders.py").write_text(file_in("guides/write-an-allgather.md", "leaders.py"))
+    shutil.copytree(CHECKOUT / "examples", tmp_path / "examples")
     (tmp_path / "leader_plan.py").write_text(file_in("topics/plans.md", "leader_plan.py"))
     flags = ("--plan", "leader_plan:PLAN", "--world", "virtual", "--cluster", "ethernet-64")
     document = emucoll("run", "-np", 20, *flags, "--json", cwd=tmp_path).document

@@ -53,9 +53,9 @@ def test_workers_are_counted_over_all_hosts() -> None:
         share_out(Spec(nranks=99, workers=2), hosts)
 
 
-def test_the_manuals_million(repository: Path) -> None:
+def test_the_documented_million(repository: Path) -> None:
     million = Spec(nranks=1_000_000)
-    page = (repository / "docs/guides/use-several-hosts.md").read_text()
+    page = (repository / "benchmarks/README.md").read_text()
     with pytest.raises(PreflightRefused, match="room for 32,156, limited by ports"):
         share_out(million, [assumed_host(number, ALL_PORTS) for number in range(16)])
     assert share_out(million, [assumed_host(number, ALL_PORTS) for number in range(32)])
