@@ -108,7 +108,8 @@ def _peer_credentials(connection: socket.socket) -> tuple[int, int]:
 def running_commands() -> list[int]:
     """Return the process ids of this user's emucoll commands that listen for `emucoll stacks`."""
     sockets = Path("/proc/net/unix").read_text(errors="replace")  # abstract names begin with @
-    pids = re.findall(rf"@{_SOCKET_NAME}/{os.getuid()}/(\d+)$", sockets, re.M)
+    # A socket is listed once it is bound, but has this flag only once it listens.
+    pids = re.findall(rf" 00010000 .* @{_SOCKET_NAME}/{os.getuid()}/(\d+)$", sockets, re.M)
     return sorted(set(map(int, pids)))
 
 
