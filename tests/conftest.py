@@ -92,6 +92,8 @@ def _leave_most_cases_to_next_tier(items: list[pytest.Item]) -> None:
     cases = defaultdict(list)
     for item in items:
         if item.get_closest_marker("sampled") and not item.get_closest_marker("full"):
+            if any(mark.name == "ci" for mark in item.callspec.marks):
+                continue  # a quick test has chosen the tier of this case
             next_tier = "full" if item.get_closest_marker("ci") else "ci"
             cases[item.nodeid.partition("[")[0], next_tier].append(item)
     for (_, next_tier), cases_of_test in cases.items():

@@ -118,14 +118,18 @@ def test_aggregated_gloo_requests_take_as_long_as_single_ones(n: int, sizes: str
 
 
 @pytest.mark.ci
-def test_gloo_groups_between_store_barriers() -> None:
+@pytest.mark.parametrize(
+    ("cluster", "error"), [(f"{CLUSTER}+store_read=none", 0.05), (CLUSTER, 0.15)]
+)
+def test_gloo_groups_between_store_barriers(cluster: str, error: float) -> None:
+    """With the store's measured cost, the shortcut is only as exact as the manual promises."""
     options = {"np": 12, "plan": "pytorch-2.15", "groups": "megatron-0.19:pp=2"}
-    (spec,) = expand_options(options | VIRTUAL | {"group_barrier": "on"})
+    (spec,) = expand_options(options | VIRTUAL | {"group_barrier": "on", "cluster": cluster})
     virtual, hosts = run(spec), sequential_hosts(12, 8)
-    projected = simulate(Task(spec, make_setting(find_cluster(CLUSTER, 1), hosts)))
+    projected = simulate(Task(spec, make_setting(find_cluster(cluster, 1), hosts)))
     assert counts(virtual.groups) == counts(projected.groups)
     mean_s = next(phase.mean_s for phase in virtual.phases if phase.name == "groups.dp-gloo")
-    assert projected.phases["groups.dp-gloo"] == pytest.approx(mean_s, rel=0.05)
+    assert projected.phases["groups.dp-gloo"] == pytest.approx(mean_s, rel=error)
 
 
 def test_preflight_counts_the_descriptors_of_gloo() -> None:

@@ -42,7 +42,7 @@ def not_passed(ended: Ended) -> list[dict[str, Any]]:
     return [gate for gate in ended.document["gates"] if gate["verdict"] != "pass"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_harmless_change_passes_and_says_what_has_run(check: Check, tmp_path: Path) -> None:
     alone = "    if world_size == 1:\n        store.set('alone', '1')\n"
     logging = "    if time.timezone > 10**6:\n        print(rank)\n"
@@ -56,7 +56,7 @@ def test_harmless_change_passes_and_says_what_has_run(check: Check, tmp_path: Pa
     assert evidence["verified"] and all(text in headline for text in evidence["verified"])
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_smaller_claim_has_no_tick_and_needs_the_changed_code_to_run(
     check: Check, tmp_path: Path
 ) -> None:
@@ -119,7 +119,7 @@ def test_values_that_differ_only_in_large_jobs_are_no_pass(check: Check) -> None
     assert (ended.exit_code, gate["changed_line"]) == (4, "mine.py:8")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_calls_that_shared_globals_hide_are_no_pass(check: Check) -> None:
     once = "    if not DONE:\n        DONE.append(1)\n        store.get('a/0')\nDONE = []\n"
     ended = check(BASE + once, "--max-np", 128)

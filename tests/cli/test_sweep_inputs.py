@@ -198,7 +198,8 @@ def test_a_sweep_of_an_earlier_release_resumes_with_a_warning(
     before = stored_files(project / "kept" / "runs")
     command = *SWEEP.split(), "--formation", "own:Backward", "--allgather", "ring", "-np", "4,5"
     resumed = emucoll(*command, cwd=project)
-    assert (resumed.exit_code, list(resumed.warnings)) == (0, ["inputs-not-compared"])
+    assert resumed.exit_code == 0
+    assert list(resumed.warnings) == ["inputs-not-compared", "older-cluster"]
     assert "cluster.toml and own.py" in resumed.warnings["inputs-not-compared"]
     assert "1 saved run," in resumed.warnings["inputs-not-compared"]
     assert before.items() <= stored_files(project / "kept" / "runs").items()

@@ -18,6 +18,8 @@ from tests.cli.in_process import in_process
 from tests.unit.report.html.test_page import read
 
 SMALL = "--world", "virtual", "--cluster", "ethernet-64"
+QUICK_STORE = *SMALL[:-1], "ethernet-64+store_read=none"
+"""With this cluster, the store clearly beats NCCL's root."""
 """This cluster limits the target to 64 ranks."""
 GRID = "-np", "4,8", "--formation", "nccl-root,tcpstore", "--allgather", "ring-bidir,ring-pipelined"
 OWN = """
@@ -102,11 +104,11 @@ def sweep_rings(folder: Path, **options: Any) -> SweepResult:
 
 @pytest.mark.ci
 def test_the_ranking_is_that_of_full_simulations_at_the_target(tmp_path: Path) -> None:
-    document = in_process("sweep", *GRID, *SMALL, "--json", cwd=tmp_path).document
+    document = in_process("sweep", *GRID, *QUICK_STORE, "--json", cwd=tmp_path).document
     simulated = {}
     for standing in document["ranking"]:
         formation, allgather = standing["of"].split()
-        flags = "--formation", formation, "--allgather", allgather, *SMALL, "--json"
+        flags = "--formation", formation, "--allgather", allgather, *QUICK_STORE, "--json"
         simulated[standing["of"]] = in_process("run", "-np", 64, *flags).document["total_s"]
         assert (standing["kind"], standing["nranks"]) == ("projected", 64)
         assert standing["seconds"] == pytest.approx(simulated[standing["of"]], rel=0.01)
@@ -114,7 +116,7 @@ def test_the_ranking_is_that_of_full_simulations_at_the_target(tmp_path: Path) -
     assert [standing["of"] for standing in document["ranking"]] == order
     assert len(order) == 4
 
-    verdict = verdict_of(in_process("sweep", *GRID, *SMALL, "--resume", cwd=tmp_path))
+    verdict = verdict_of(in_process("sweep", *GRID, *QUICK_STORE, "--resume", cwd=tmp_path))
     assert f"Choose {order[0]}. At 64 ranks" in verdict
     assert all(f"{place}. {name} " in verdict for place, name in enumerate(order, start=1))
     in_process("report", tmp_path / "out" / "sweep")
@@ -192,7 +194,7 @@ def test_a_combination_whose_run_failed_is_ruled_out(emucoll: Commands, tmp_path
 
 @pytest.mark.ci
 def test_record_sizes_do_not_compete(tmp_path: Path) -> None:
-    flags = "-np", 4, "--formation", "nccl-root,tcpstore", "--record-bytes", "8,4096", *SMALL
+    flags = "-np", 4, "--formation", "nccl-root,tcpstore", "--record-bytes", "8,4096", *QUICK_STORE
     ranking = in_process("sweep", *flags, "--json", cwd=tmp_path).document["ranking"]
     assert [standing["of"] for standing in ranking if standing["is_best"]] == [
         "tcpstore ring-pipelined record-bytes 8",

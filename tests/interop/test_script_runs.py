@@ -1,11 +1,13 @@
 """How a script is started and stopped."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
-from tests.interop.script_runs import Scripts
+from tests.cli.command import CHECKOUT
+from tests.interop.script_runs import Scripts, torch_environment
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
 
@@ -189,3 +191,28 @@ def test_a_late_rank_that_misses_a_file_is_not_blamed(tmp_path: Path) -> None:
     """
     ended = scripts.run(body)
     assert ended.exit_code == 0 and "script-repeated" in ended.warnings
+
+
+@pytest.mark.full
+def test_the_guides_stand_in_replaces_a_package_that_needs_cuda(tmp_path: Path) -> None:
+    scripts = Scripts(tmp_path)
+    body = """
+    from flash_attn import flash_attn_func
+    from flash_attn.modules.mha import MHA
+    class Attention(MHA):
+        pass
+    def step():
+        flash_attn_func()
+    step()
+    """
+    command = "run", "-np", 8, "--script", scripts.write(body), "--until", "step"
+    refused = scripts.command(*command)
+    assert refused.exit_code == 2 and "stand-in" in refused.error["next"]
+
+    guide = (CHECKOUT / "docs/guides/test-your-training-script.md").read_text()
+    [stand_in] = re.findall(r"```python\n(def __getattr__.*?)```", guide, re.DOTALL)
+    (package := tmp_path / "stand-ins" / "flash_attn" / "modules").mkdir(parents=True)
+    for file in (package.parent / "__init__.py", package / "mha.py"):
+        file.write_text(stand_in)
+    variables = scripts.environment() | torch_environment(tmp_path / "stand-ins")
+    assert scripts.command(*command, env=variables).exit_code == 0
