@@ -296,12 +296,17 @@ def test_git_lfs_gives_the_base_what_the_working_tree_has(
     commit(top, {"same.bin": "same", "edited.bin": "old"})
     commit(top, {"edited.bin": "new"})
     monkeypatch.setenv("GIT_LFS_SKIP_SMUDGE", "1")
-    git(tmp_path, "clone", top.as_uri(), "clone")
+    for name in ("clone", "removal"):
+        git(tmp_path, "clone", top.as_uri(), name)
     write(top, {"edited.bin": "not in any store"})
     *words, with_content = base_of(top, "HEAD~")
     assert words == ["same", "old"]
 
     monkeypatch.delenv("GIT_LFS_SKIP_SMUDGE")
+    git(tmp_path / "removal", "lfs", "install", "--local")
+    git(tmp_path / "removal", "rm", "edited.bin")
+    assert base_of(tmp_path / "removal", "HEAD~")[:2] == ("pointer", "pointer")
+
     clone = tmp_path / "clone"
     git(clone, "lfs", "install", "--local")
     *words, with_pointers = base_of(clone, "HEAD~")

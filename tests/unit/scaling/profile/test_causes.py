@@ -162,11 +162,17 @@ def test_holder_of_a_lock_is_blamed_and_not_its_waiters() -> None:
     )
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_polling_gets_its_line_but_no_figure() -> None:
     verdict = verdict_of("polling")
     assert (verdict.at_target, verdict.saves_s) == (None, None)
     assert small_profile(program=f"{CAUSES}:polling").total_at_target_s is None
+
+
+@pytest.mark.ci
+def test_a_model_that_could_be_simulated_has_no_warning() -> None:
+    warnings = small_profile(program=f"{CAUSES}:hidden_loop").warnings
+    assert "no-scale-model" not in [warning.code for warning in warnings]
 
 
 @full

@@ -1,7 +1,12 @@
 """A run of the target skips what is too slow for all ranks, if that changes no message."""
 
+import subprocess
+import sys
+import time
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from emucoll.harness.scaling.check.decide.endings import describe_unseen
@@ -72,9 +77,7 @@ def test_all_ranks_execute_a_statement_that_something_depends_on(
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(
-    "name", [pytest.param("raises_at_target", marks=full), "fails_after_skipping"]
-)
+@pytest.mark.parametrize("name", ["raises_at_target", "fails_after_skipping"])
 def test_skipping_hides_no_failure(name: str) -> None:
     run = observe(name)
     assert run.ending == "failed" and run.error is not None and run.exit_code == 1
@@ -89,3 +92,36 @@ def test_a_profile_and_a_check_say_what_was_skipped() -> None:
     assert f"executed {result.target_run.skipped[0]}, and the others" in summary_of(result)
     assert any("were charged that time" in text for text in describe_unseen(result, None))
     assert "pods_in_a_chain" in (target_svg(result) or "")
+
+
+KILLED_PROFILE = """
+import os, psutil
+from emucoll.harness.scaling.profile.causes.measure.sampled.process import SampledRun
+from emucoll.harness.scaling.profile.spec import ProfileSpec
+
+def die_once_it_runs(cpu_s, status):
+    if status.busy:
+        print(psutil.Process().children()[0].pid, flush=True)
+        os._exit(0)
+    return True
+
+spec = ProfileSpec(n=(8, 16), target=768, program="tests.planted.at_scale:never_ends")
+with SampledRun(spec, 768, 600) as run:
+    run.wait(die_once_it_runs)
+"""
+
+
+@pytest.mark.ci
+def test_a_sampled_run_ends_with_its_profile(tmp_path: Path) -> None:
+    with (tmp_path / "pid").open("w") as output:
+        command = [sys.executable, "-c", KILLED_PROFILE]
+        subprocess.run(command, cwd=CHECKOUT, stdout=output, check=True)
+    with suppress(psutil.NoSuchProcess):
+        run = psutil.Process(int((tmp_path / "pid").read_text()))
+        try:
+            # The run is no child of this process, so it may stay a zombie.
+            while run.status() != psutil.STATUS_ZOMBIE:
+                assert run.cpu_times().user < 15
+                time.sleep(0.01)
+        finally:
+            run.kill()

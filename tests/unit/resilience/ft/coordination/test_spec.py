@@ -78,3 +78,9 @@ def test_the_suggested_size_fits_into_memory() -> None:
 @pytest.mark.parametrize("most", [0, 1, 6, 9])
 def test_largest_fitting(most: int) -> None:
     assert largest_fitting(lambda number: number <= most, 10) == most
+
+
+def test_each_emulated_manager_holds_a_view_of_all_replicas() -> None:
+    """Twice the replicas have twice as many views, and each view is twice as long."""
+    small, medium, large = (memory_bytes(Size(n, 1, 0), has_handles=False) for n in (100, 200, 400))
+    assert large - medium > 2 * (medium - small) > 0
