@@ -304,6 +304,7 @@ def test_git_lfs_gives_the_base_what_the_working_tree_has(
 
     monkeypatch.delenv("GIT_LFS_SKIP_SMUDGE")
     git(tmp_path / "removal", "lfs", "install", "--local")
+    git(tmp_path / "removal", "lfs", "fetch", "origin", "HEAD~")
     git(tmp_path / "removal", "rm", "edited.bin")
     assert base_of(tmp_path / "removal", "HEAD~")[:2] == ("pointer", "pointer")
 

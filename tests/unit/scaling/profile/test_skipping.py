@@ -77,7 +77,9 @@ def test_all_ranks_execute_a_statement_that_something_depends_on(
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", ["raises_at_target", "fails_after_skipping"])
+@pytest.mark.parametrize(
+    "name", [pytest.param("raises_at_target", marks=full), "fails_after_skipping"]
+)
 def test_skipping_hides_no_failure(name: str) -> None:
     run = observe(name)
     assert run.ending == "failed" and run.error is not None and run.exit_code == 1
@@ -95,13 +97,18 @@ def test_a_profile_and_a_check_say_what_was_skipped() -> None:
 
 
 KILLED_PROFILE = """
-import os, psutil
+import os, time, psutil
 from emucoll.harness.scaling.profile.causes.measure.sampled.process import SampledRun
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 
 def die_once_it_runs(cpu_s, status):
     if status.busy:
-        print(psutil.Process().children()[0].pid, flush=True)
+        [child] = psutil.Process().children()
+        print(child.pid, flush=True)
+        # An answer that is still due would end the child, too, because nobody could read it.
+        until_s = child.cpu_times().user + 0.5
+        while child.cpu_times().user < until_s:
+            time.sleep(0.01)
         os._exit(0)
     return True
 
