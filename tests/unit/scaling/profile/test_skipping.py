@@ -102,7 +102,7 @@ from emucoll.harness.scaling.profile.causes.measure.sampled.process import Sampl
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 
 def die_once_it_runs(cpu_s, status):
-    if status.busy:
+    if status.events:
         [child] = psutil.Process().children()
         print(child.pid, flush=True)
         # An answer that is still due would end the child, too, because nobody could read it.
@@ -112,23 +112,25 @@ def die_once_it_runs(cpu_s, status):
         os._exit(0)
     return True
 
-spec = ProfileSpec(n=(8, 16), target=768, program="tests.planted.at_scale:never_ends")
-with SampledRun(spec, 768, 600) as run:
+spec = ProfileSpec(n=(8, 16), target=64, program="endless:main")
+with SampledRun(spec, 64, 600) as run:
     run.wait(die_once_it_runs)
 """
 
 
 @pytest.mark.ci
 def test_a_sampled_run_ends_with_its_profile(tmp_path: Path) -> None:
+    (tmp_path / "endless.py").write_text("def main(store, *_):\n while True: store.add('a', 1)\n")
     with (tmp_path / "pid").open("w") as output:
         command = [sys.executable, "-c", KILLED_PROFILE]
-        subprocess.run(command, cwd=CHECKOUT, stdout=output, check=True)
+        subprocess.run(command, cwd=tmp_path, stdout=output, check=True)
     with suppress(psutil.NoSuchProcess):
         run = psutil.Process(int((tmp_path / "pid").read_text()))
+        limit_s = run.cpu_times().user + 2
         try:
             # The run is no child of this process, so it may stay a zombie.
             while run.status() != psutil.STATUS_ZOMBIE:
-                assert run.cpu_times().user < 15
+                assert run.cpu_times().user < limit_s
                 time.sleep(0.01)
         finally:
             run.kill()
