@@ -1,42 +1,96 @@
 """The sampler of a simulation's CPU time names the line that takes the time."""
 
+import asyncio
 import runpy
 import signal
-from collections import defaultdict
+import sys
+from collections import Counter
 from pathlib import Path
+from types import FrameType
 
 import pytest
 
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import Stack
 from emucoll.harness.scaling.profile.causes.measure.sampled.samplers import CpuSampler
 
-SEARCH = """\
-def search(items, repeats):
+BEFORE_A_CALL = """\
+async def rank(number, items, repeats):
     missing = []
     for _ in range(repeats):
-        assert -1 not in items
+        assert -1 not in items  # slow
         missing.append(-1)
+"""
+BEFORE_A_WAIT = """\
+async def rank(number, items, repeats):
+    for _ in range(repeats):
+        assert -1 not in items  # slow
+        await asyncio.sleep(0)
+"""
+WITHOUT_A_LOOP = """\
+async def rank(number, items, repeats):
+    await asyncio.sleep(0)
+    assert -1 not in items  # slow
+    is_leader = number % 8 == 0
+    await asyncio.sleep(0)
+"""
+TWO_SLOW_CALLS = """\
+async def rank(number, items, repeats):
+    max(items), max(items), max(items), max(items), max(items), max(items)  # slow
+    min(items)  # slow
+"""
+SLOW_IN_ONE_RANK = """\
+async def rank(number, items, repeats):
+    await asyncio.sleep(0)
+    peers = list(range(2000))
+    sorted(items * 4 if number == 0 else peers[:2], key=str)  # slow
 """
 
 
-@pytest.mark.parametrize("items", [10_000, 2_000_000], ids=["quick", "longer-than-a-sample"])
-def test_a_slow_search_gets_the_samples_that_land_on_the_next_call(
-    items: int, tmp_path: Path
-) -> None:
-    (tmp_path / "search.py").write_text(SEARCH)
-    search = runpy.run_path(str(tmp_path / "search.py"))["search"]
-    seconds: dict[Stack, float] = defaultdict(float)
-
-    def add(stack: Stack, sample_s: float) -> None:
-        seconds[stack] += sample_s
-
-    sampler = CpuSampler(add, on_memory=lambda *_: None)
+def lines_with_samples(file: Path, ranks: int, items: int, repeats: int) -> set[int]:
+    """Run the ranks under the sampler, and return the lines with over 8% of their time."""
+    rank = runpy.run_path(str(file), {"asyncio": asyncio})["rank"]
     data = list(range(items))
-    before = signal.signal(signal.SIGPROF, lambda _, frame: sampler.sample(frame))
-    signal.setitimer(signal.ITIMER_PROF, 0.002, 0.002)
+    samples: list[tuple[Stack, float]] = []
+    sampler = CpuSampler(lambda *sample: samples.append(sample), on_memory=lambda *_: None)
+
+    async def run_all() -> None:
+        await asyncio.gather(*(rank(number, data, repeats) for number in range(ranks)))
+
+    def take_sample(_number: int, frame: FrameType | None) -> None:
+        sampler.sample(frame)
+        signal.setitimer(signal.ITIMER_PROF, 0.002)  # only now, so that no sample interrupts one
+
+    before = signal.signal(signal.SIGPROF, take_sample)
+    signal.setitimer(signal.ITIMER_PROF, 0.002)
     try:
-        search(data, 100_000_000 // items)
+        asyncio.run(run_all())
     finally:
+        signal.signal(signal.SIGPROF, signal.SIG_IGN)
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.signal(signal.SIGPROF, before)
-    assert sampler.refined(max(seconds, key=seconds.__getitem__))[-1].number == 4
+        sys.settrace(None)
+    seconds: Counter[int] = Counter()
+    for stack, sample_s in samples:
+        if (line := sampler.refined(stack)[-1]).file == str(file):
+            seconds[line.number] += sample_s
+    return {number for number in seconds if seconds[number] > 0.08 * seconds.total()}
+
+
+@pytest.mark.parametrize(
+    ("source", "ranks", "items", "repeats"),
+    [
+        pytest.param(BEFORE_A_CALL, 1, 10_000, 4000, id="quick"),
+        pytest.param(BEFORE_A_CALL, 1, 2_000_000, 20, id="longer-than-a-sample"),
+        pytest.param(BEFORE_A_WAIT, 10, 1_000_000, 4, id="before-a-wait"),
+        pytest.param(WITHOUT_A_LOOP, 40, 1_000_000, 1, id="without-a-loop"),
+        pytest.param(TWO_SLOW_CALLS, 20, 500_000, 1, id="two-calls", marks=pytest.mark.ci),
+        pytest.param(SLOW_IN_ONE_RANK, 100, 500_000, 1, id="one-rank", marks=pytest.mark.ci),
+    ],
+)
+def test_the_slow_lines_get_the_samples_wherever_these_land(
+    source: str, ranks: int, items: int, repeats: int, tmp_path: Path
+) -> None:
+    file = tmp_path / "ranks.py"
+    file.write_text(source)
+    slow = {number for number, line in enumerate(source.splitlines(), 1) if line.endswith("slow")}
+    assert lines_with_samples(file, ranks, items, repeats) == slow

@@ -154,7 +154,7 @@ def explain_computation(
     if computation.is_in_c:
         cause = f"{subject} executes this line, which does more work each time in a larger job"
     elif count.order > ONE and count.estimate(target).is_supported:
-        times = f"{count.at(target):,.0f} times"
+        times = f"{count.at(target):,.0f} times (extrapolated from small runs)"
         cause = f"A rank executes this line up to {times}"
         if who is not None:
             cause = f"{who.capitalize()} alone executes this line {times}"

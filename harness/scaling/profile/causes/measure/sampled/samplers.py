@@ -2,15 +2,17 @@
 
 import heapq
 import sys
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from time import perf_counter, thread_time
+from time import thread_time
 from traceback import walk_stack
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from emucoll.harness.runtime.processes.usage import rss_bytes
+from emucoll.harness.scaling.profile.causes.measure.sampled import line_timer
+from emucoll.harness.scaling.profile.causes.measure.sampled.line_timer import LineTimer
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
     Stack,
     StackActivity,
@@ -28,8 +30,7 @@ from emucoll.sim.loop import VirtualLoop
 _MEMORY_INTERVAL_S = 0.05
 _RECENT_SAMPLES = 500
 _MIN_REFINED_S = 0.1
-"""The CPU time at a sampled line from which on the lines of its loop are timed one by one."""
-_REFINING_LINES = 300
+"""The CPU time at a sampled line from which on the lines before it are timed one by one."""
 _FIRST_STEP_S, _STEP_SHARE = 1e-4, 0.002
 """The total time is not known beforehand, so each step of virtual time is this share of the time
 so far. That takes a few thousand samples.
@@ -203,28 +204,30 @@ class CpuSampler:
         self._rss_bytes = rss_bytes()
         self._recent: deque[tuple[Stack, float]] = deque(maxlen=_RECENT_SAMPLES)
         self._unrefined_s: dict[Line, float] = defaultdict(float)
-        self._loop_times_s: dict[Line, dict[int, float]] = defaultdict(lambda: defaultdict(float))
-        """For a sampled line, the time of each line of its loop in all their timings together."""
-        self._slowest_lines: dict[Line, Line] = {}
-        self._timed_frame: FrameType | None = None
-        """The frame whose lines are being timed one by one."""
+        self._timers: dict[Line, LineTimer] = {}
+        self._timer: LineTimer | None = None
+        """The one that has started last."""
 
     def sample(self, frame: FrameType | None) -> None:
         """Count the CPU time since the last sample for `frame`."""
         now_s = thread_time()
         seconds, self._sampled_until_s = now_s - self._sampled_until_s, now_s
-        timed = self._timed_frame
-        if timed and frame and frame.f_back is timed and frame.f_code.co_filename == __file__:
-            frame = timed  # the signal has come during a line, and is handled when that ends
+        interrupted, timer = frame, self._timer
+        while frame is not None and frame.f_code.co_filename == line_timer.__file__:
+            frame = frame.f_back
         working = _working_frame(frame)
-        if timed is not None and working is not timed:  # tracing would slow other code down
-            self._stop_refining()
-        if stack := users_stack(frame):
-            self._recent.append((stack, seconds))
         working_stack = users_stack(working)  # empty while emucoll works for the rank
-        if working is not None:
-            self._on_computation(working_stack, seconds)
-            self._refine_if_slow(working, seconds)
+        if timer is not None and (working is None or working.f_code is not timer.code):
+            timer.stop()  # tracing would slow other code down
+        if timer is not None and timer.is_timing and frame is not interrupted:
+            # The signal has come during a traced line, and is handled when that ends.
+            self._on_computation(_at_line(working_stack, timer.running_number), seconds)
+        else:
+            if stack := users_stack(frame):
+                self._recent.append((stack, seconds))
+            if working is not None:
+                self._on_computation(working_stack, seconds)
+                self._refine_if_slow(working, seconds)
         if now_s > self._memory_read_s + _MEMORY_INTERVAL_S:
             before_bytes = self._rss_bytes
             self._rss_bytes = rss_bytes()
@@ -239,49 +242,26 @@ class CpuSampler:
         self._sampled_until_s += thread_time() - began_s
 
     def _refine_if_slow(self, frame: FrameType, seconds: float) -> None:
-        """Python handles a signal only at a call or at the end of a loop. So the samples of a slow
-        `if item in items` land on a later line, and the lines of such a loop have to be timed.
-        """
+        """Time the lines before a sampled one, if that has taken long."""
         sampled = running_line(frame)
         self._unrefined_s[sampled] += seconds
         if self._unrefined_s[sampled] < _MIN_REFINED_S or sys.gettrace() is not None:
             return
         # The answer may change as data grows, so time the loop again, but after a longer interval.
         self._unrefined_s[sampled] = -10 * _MIN_REFINED_S
-        line_s, counts = self._loop_times_s[sampled], Counter[int]()
-        running, since_s = sampled.number, perf_counter()
-
-        def time_line(frame: FrameType, event: str, _value: object) -> Any:
-            """Time the line that has just ended, and note whether one line dominates the loop."""
-            nonlocal running, since_s
-            if frame is not self._timed_frame:
-                frame.f_trace = None
-                return None
-            line_s[running] += perf_counter() - since_s
-            running = frame.f_lineno or running
-            counts[running] += 1
-            # The next sample may end the timing at any line, so keep the answer up to date.
-            slowest = max(line_s, key=line_s.__getitem__)
-            if line_s[slowest] < 0.8 * sum(line_s.values()):
-                self._slowest_lines.pop(sampled, None)
-            elif counts[sampled.number] and counts[slowest]:  # both are within the loop
-                self._slowest_lines[sampled] = sampled._replace(number=slowest)
-            if event != "line" or counts.total() > _REFINING_LINES:
-                self._stop_refining()
-            since_s = perf_counter()
-            return time_line
-
-        self._timed_frame = frame
-        frame.f_trace = time_line
-        sys.settrace(lambda *_: None)  # `f_trace` is called only while a global function is set
-
-    def _stop_refining(self) -> None:
-        self._timed_frame = None
-        sys.settrace(None)
+        recent_s: dict[int, float] = defaultdict(float)
+        for stack, sample_s in self._recent:
+            for line in stack:
+                if line.file == sampled.file:
+                    recent_s[line.number] += sample_s
+        often = {number for number in recent_s if 2 * recent_s[number] >= recent_s[sampled.number]}
+        self._timer = self._timers.setdefault(sampled, LineTimer(frame.f_code, sampled.number))
+        self._timer.start(frame, other_sampled=often)
 
     def refined(self, stack: Stack) -> Stack:
         """Return a sampled stack with the line that has really taken the time."""
-        return (*stack[:-1], self._slowest_lines.get(stack[-1], stack[-1]))
+        timer = self._timers.get(stack[-1])
+        return stack if timer is None else _at_line(stack, timer.slowest_number())
 
     def busiest_stack(self) -> Stack:
         """Return the stack that has most of the recent samples, including emucoll's work for it."""
@@ -289,6 +269,10 @@ class CpuSampler:
         for stack, sample_s in self._recent:
             seconds[self.refined(stack)] += sample_s
         return max(seconds, key=seconds.__getitem__, default=())
+
+
+def _at_line(stack: Stack, number: int) -> Stack:
+    return (*stack[:-1], stack[-1]._replace(number=number))
 
 
 def _working_frame(frame: FrameType | None) -> FrameType | None:
