@@ -306,9 +306,11 @@ def _check_object(kind: str, path: str, found: Any) -> None:
     attributes, methods = _REQUIREMENTS[kind]
     missing = [name for name in (*attributes, *methods) if not hasattr(found, name)]
     if missing:
+        is_formation = kind == _ALLGATHER and hasattr(found, "form")
+        hint = ". It is a formation, so name it with --formation." if is_formation else ""
         raise UsageError(
             f"{kind} {path}: an object of type {type(found).__name__} is not a valid {kind}, "
-            f"because it lacks {', '.join(missing)}"
+            f"because it lacks {', '.join(missing)}{hint}"
         )
     for name, expected in attributes.items():
         value = getattr(found, name)

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from emucoll.errors import UsageError
+from emucoll.loading import find_allgather
 from tests.cli.command import Commands
 from tests.documented import CHECKOUT, file_in
 
@@ -243,6 +245,11 @@ def test_a_users_mistakes_are_said_before_anything_runs(
     for text in says:
         assert text in refused.error["what"]
     assert "Traceback" not in refused.err
+
+
+def test_a_formation_that_is_given_as_an_allgather_gets_the_right_option() -> None:
+    with pytest.raises(UsageError, match="It is a formation, so name it with --formation"):
+        find_allgather("emucoll.formation.tcpstore:TcpStoreRing")
 
 
 @pytest.mark.ci
