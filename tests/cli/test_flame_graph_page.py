@@ -47,12 +47,14 @@ def test_the_graph_is_as_wide_as_the_window(tmp_path: Path, file: str) -> None:
     (tmp_path / "result.json").write_bytes(to_json(result))
     write_report(str(tmp_path))
     top_bar = "document.querySelector('.flame g rect').getBoundingClientRect()"
+    title = "document.querySelector('.flame .title').getBoundingClientRect()"
     with browser.browser(tmp_path) as page:
         page.open(tmp_path / file)
         heights = set()
         for window_px in (1900, 480):
             page.resize(window_px, 900)
             page.until(f"{top_bar}.width > {window_px - 80} && {top_bar}.right <= {window_px}")
+            assert page.evaluate(f"{title}.right <= {top_bar}.right")
             heights.add(page.evaluate(f"Math.round({top_bar}.height)"))
         assert len(heights) == 1, "the labels would be scaled, instead of getting more room"
         assert page.errors == []

@@ -20,9 +20,16 @@
   // Lays the graph out for the room that it has. Scaling the picture would also scale its text.
   function fit() {
     const room = container ? container.clientWidth : innerWidth - 2 * margin; // beside a scroll bar
-    const titleWidth = svg.querySelector(".title").getComputedTextLength();
-    const whole = Math.max(room, Math.ceil(titleWidth) + 2 * margin);
+    const title = svg.querySelector(".title");
+    title.style.fontSize = "";
+    const titleWidth = title.getComputedTextLength();
+    // A title that is too long shrinks by up to a third, before the graph has to be scrolled.
+    const whole = Math.max(room, Math.ceil((2 / 3) * titleWidth) + 2 * margin);
     svg.dataset.width = whole - 2 * margin;
+    if (titleWidth > svg.dataset.width) {
+      const fontPx = parseFloat(getComputedStyle(title).fontSize);
+      title.style.fontSize = `${Math.floor((fontPx * svg.dataset.width) / titleWidth)}px`;
+    }
     svg.setAttribute("width", whole);
     svg.viewBox.baseVal.width = whole;
     svg.querySelector(".page").setAttribute("width", whole);
