@@ -111,3 +111,6 @@ def distributed_checkpoint() -> None:
 {"hugging-face": hugging_face, "lightning": with_lightning, "dcp": distributed_checkpoint}[kind]()
 if dist.is_initialized():
     dist.destroy_process_group()
+if not has_gpu:  # in a real job, a thread of gloo sometimes aborts while Python shuts down
+    sys.stdout.flush()
+    os._exit(0)
