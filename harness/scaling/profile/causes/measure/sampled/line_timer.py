@@ -38,7 +38,7 @@ class LineTimer:
 
     @property
     def is_timing(self) -> bool:
-        """Whether a timing is under way."""
+        """Whether lines are being traced now."""
         return self._lines_left > 0
 
     def slowest_number(self) -> int:
