@@ -1,5 +1,5 @@
-"""The tests of the private layer of files under other Pythons. The layer replaces functions of the
-standard library, and each release uses them in other ways.
+"""Runs under other Pythons the tests that depend most on the release. The private layer of files
+replaces functions of the standard library, and a profile watches the interpreter's frames.
 """
 
 import os
@@ -24,6 +24,13 @@ LAYER_TESTS = (
     "tests/interop/test_script_files.py",
     "tests/interop/test_script_native.py",
 )
+PROFILE_TESTS = (
+    "tests/unit/scaling/profile/test_causes.py",
+    "tests/unit/scaling/profile/test_cpu_sampler.py",
+    "tests/unit/scaling/profile/test_large_jobs.py",
+    "tests/unit/scaling/profile/test_skipping.py",
+    "tests/unit/scaling/profile/test_target.py",
+)
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
 REQUIREMENTS = (*PROJECT["dependencies"], "hypothesis", "pytest", "pytest-timeout")
 """emucoll itself comes from the checkout, so that all checkouts can share an environment."""
@@ -32,6 +39,16 @@ REQUIREMENTS = (*PROJECT["dependencies"], "hypothesis", "pytest", "pytest-timeou
 @pytest.mark.parametrize("tests", LAYER_TESTS)
 @pytest.mark.parametrize("version", PYTHONS)
 def test_the_layer_works_under(version: str, tests: str, tmp_path: Path) -> None:
+    assert_tests_pass(version, tests, "", tmp_path)
+
+
+@pytest.mark.parametrize("tests", PROFILE_TESTS)
+@pytest.mark.parametrize("version", PYTHONS)
+def test_profiles_name_the_same_lines_under(version: str, tests: str, tmp_path: Path) -> None:
+    assert_tests_pass(version, tests, "not full", tmp_path)
+
+
+def assert_tests_pass(version: str, tests: str, markers: str, tmp_path: Path) -> None:
     if version == sysconfig.get_python_version():
         pytest.skip(f"the tests themselves run under Python {version}")
     try:
@@ -40,7 +57,7 @@ def test_the_layer_works_under(version: str, tests: str, tmp_path: Path) -> None
         pytest.skip(str(error))
     environment = os.environ | {"PYTHONPATH": str(CHECKOUT)}
     environment.pop("EMUCOLL_TEST_TORCH", None)  # that one is for this Python
-    options = ("-m", "", "-p", "no:cacheprovider", "--basetemp", tmp_path / "tests")
+    options = ("-m", markers, "-p", "no:cacheprovider", "--basetemp", tmp_path / "tests")
     done = subprocess.run(
         [python, "-m", "pytest", *options, tests],
         cwd=CHECKOUT,

@@ -208,7 +208,7 @@ def fetch_torchft(requirement: str) -> Path:
 
     Installed once, into the cache. Raises FetchError.
     """
-    folder = cache_folder() / "torchft" / requirement
+    folder = cache_folder() / "torchft" / f"{requirement}-{sys.implementation.cache_tag}"
     _install_once(folder, "--no-deps", requirement)
     return folder
 

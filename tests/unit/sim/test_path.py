@@ -79,7 +79,7 @@ def test_a_chain_of_messages_leads_back_to_the_one_who_slept() -> None:
             await second[0].send(b"b")
 
         passing = asyncio.create_task(pass_on())
-        ending = asyncio.create_task(second[1].recv(1))
+        ending = asyncio.ensure_future(second[1].recv(1))
         await recorded.world.clock.sleep(70 * MS)
         await first[0].send(b"a")
         await asyncio.gather(passing, ending)

@@ -1,5 +1,6 @@
 """A run of the target skips what is too slow for all ranks, if that changes no message."""
 
+import signal
 import subprocess
 import sys
 import time
@@ -10,8 +11,12 @@ import psutil
 import pytest
 
 from emucoll.harness.scaling.check.decide.endings import describe_unseen
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import Observation
+from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
+    Observation,
+    SkippedStatement,
+)
 from emucoll.harness.scaling.profile.causes.measure.sampled.process import SampledRun
+from emucoll.harness.scaling.profile.causes.measure.sampled.skipping import Skipper
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.size_runs import failure_location
 from emucoll.harness.scaling.profile.spec import ProfileSpec
@@ -134,3 +139,35 @@ def test_a_sampled_run_ends_with_its_profile(tmp_path: Path) -> None:
                 time.sleep(0.01)
         finally:
             run.kill()
+
+
+@pytest.mark.ci
+def test_a_probe_that_is_ended_in_a_loop_does_not_fail_its_rank() -> None:
+    """The loop has no call, so Python handles each signal at the jump back to its start."""
+    ranks = [0]
+    skipper = Skipper([SkippedStatement(__file__, 1, 0)], lambda: ranks[-1], progress=lambda: None)
+    signals_left = 0
+
+    def on_signal(*_: object) -> None:
+        nonlocal signals_left
+        if sys._getframe(1).f_code is execute.__code__:
+            signals_left -= 1
+            skipper.end_long_probe()
+
+    def execute() -> None:
+        if skipper.enter(0):
+            with skipper:
+                while signals_left > 0:
+                    pass
+
+    previous = signal.signal(signal.SIGPROF, on_signal)
+    signal.setitimer(signal.ITIMER_PROF, 0.02, 0.02)
+    try:
+        for rank in (0, 1):  # the first one is timed, and the second is probed
+            ranks.append(rank)
+            signals_left = 20
+            execute()
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, previous)
+    assert not skipper.is_timing and not skipper.has_raised

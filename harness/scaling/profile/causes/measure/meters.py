@@ -16,6 +16,7 @@ from time import perf_counter, thread_time
 from types import FrameType
 from typing import Any, TypeAlias
 
+from emucoll.harness.scaling.profile.causes.measure.resumed_frames import watch_resumed_frames
 from emucoll.harness.scaling.profile.causes.users_lines import Owner, line_of, owner_of, users_stack
 from emucoll.sim.causes.trail import Call, Line
 
@@ -48,6 +49,7 @@ class Meter:
         if self._trace is not None:
             self._previous = sys.gettrace()
             sys.settrace(self._trace)
+            watch_resumed_frames()
 
     def end_turn(self) -> None:
         """Stop watching."""

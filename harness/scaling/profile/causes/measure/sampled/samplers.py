@@ -11,6 +11,7 @@ from types import FrameType
 from typing import NamedTuple
 
 from emucoll.harness.runtime.processes.usage import rss_bytes
+from emucoll.harness.scaling.profile.causes.measure.resumed_frames import watch_resumed_frames
 from emucoll.harness.scaling.profile.causes.measure.sampled import line_timer
 from emucoll.harness.scaling.profile.causes.measure.sampled.line_timer import LineTimer
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
@@ -127,6 +128,7 @@ class Timeline:
         if self._unassigned:
             self._events_left_to_watch = _MAX_WATCHED_CALLS
             sys.setprofile(self._watch_for_return)
+            watch_resumed_frames()
 
     def _note_time_until(self, now_s: float) -> None:
         computations = self._computations

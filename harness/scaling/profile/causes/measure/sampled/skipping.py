@@ -6,6 +6,7 @@ whether they are much slower or much faster. The idea is that of FACT and PHANTO
 2009 and PPoPP 2010). `skip_search` chooses the statements.
 """
 
+import dis
 import os
 import sys
 from collections import Counter, defaultdict
@@ -13,6 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from time import thread_time
+from types import FrameType
 
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
     SkippedStatement,
@@ -73,9 +75,18 @@ class _Execution:
     timings: _Timings
     index: int
     progress: object
+    frame: FrameType
     began_s: float
     depth: int = 0
     """The number of skipped statements within it that are running."""
+
+
+def _can_catch(frame: FrameType) -> bool:
+    """Return whether a frame's current instruction has an exception handler. From Python 3.12 on,
+    the jump at the end of a loop may lack the handler of the `with` statement around it.
+    """
+    handlers = dis.Bytecode(frame.f_code).exception_entries  # type: ignore[attr-defined]
+    return any(handler.start <= frame.f_lasti < handler.end for handler in handlers)
 
 
 class Skipper:
@@ -144,8 +155,9 @@ class Skipper:
             if timings.seconds:
                 self._charge(timings.stack, timings.seconds[min(index, len(timings.seconds) - 1)])
             return False
-        timings.stack = timings.stack or users_stack(sys._getframe(1))
-        self._execution = _Execution(state, timings, index, self._progress(), thread_time())
+        frame = sys._getframe(1)
+        timings.stack = timings.stack or users_stack(frame)
+        self._execution = _Execution(state, timings, index, self._progress(), frame, thread_time())
         return True
 
     def _note_arrival(self, rank: int, number: int) -> _RankState:
@@ -210,7 +222,7 @@ class Skipper:
         if execution is None or execution.state.role is not _Role.PROBED or self._is_rising:
             return
         known_s = execution.timings.seconds[execution.index : execution.index + 1]
-        if known_s and min(self.running_s, known_s[0]) > _PROBE_S:
+        if known_s and min(self.running_s, known_s[0]) > _PROBE_S and _can_catch(execution.frame):
             raise _ProbeEnded
 
     def note_event(self, event: str, arguments: tuple[object, ...]) -> None:
