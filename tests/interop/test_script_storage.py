@@ -234,7 +234,7 @@ def test_a_run_that_ends_during_a_save_does_not_lock_its_folder(tmp_path: Path) 
     """
     scripts = Scripts(tmp_path)
     endings = [scripts.run(body, "--", mode, np=64).exit_code for mode in ("crash", "finish")]
-    assert endings == [3, 0]
+    assert endings == [4, 0]  # an abort is undecided, since the emulated GPU may be its cause
 
 
 @pytest.mark.full

@@ -216,7 +216,8 @@ def test_growth_that_fits_no_curve_is_undecided() -> None:
     [
         ("large_values", "bytes"),
         pytest.param("all_read_all", "requests", marks=full),
-        pytest.param("reconnects", "connections", marks=full),
+        # The time of a connection is compared with the measured time of the line that closes it.
+        pytest.param("reconnects", "connections", marks=pytest.mark.alone),
     ],
 )
 def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: str) -> None:
