@@ -19,6 +19,7 @@ import errno
 import io
 import os
 import signal
+import stat
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -431,10 +432,13 @@ def _check_regular_file(path: Path) -> None:
     """Raise OSError if `path` exists and is not a regular file. Files are saved by renaming a
     temporary one, which would replace a device or a pipe.
     """
-    if path.exists() and not path.is_file():
-        raise OSError(
-            errno.EINVAL, "it is a folder" if path.is_dir() else "it is not a regular file"
-        )
+    try:  # from Python 3.14 on, `exists` would hide errors such as a name that is too long
+        mode = path.stat().st_mode
+    except (FileNotFoundError, NotADirectoryError):
+        return
+    if not stat.S_ISREG(mode):
+        what = "it is a folder" if stat.S_ISDIR(mode) else "it is not a regular file"
+        raise OSError(errno.EINVAL, what)
 
 
 def _temporary_path(path: Path) -> Path:

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, redirect_stdout, suppress
+from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 from types import ModuleType
@@ -57,7 +58,8 @@ def search_path_inherited() -> Iterator[None]:
 
 
 def _name(option: str, given: object) -> object:
-    if inspect.isroutine(given) or inspect.isclass(given):
+    # Python 3.14 takes a partial for a routine, but it has state and no name, like an instance.
+    if (inspect.isroutine(given) and not isinstance(given, partial)) or inspect.isclass(given):
         return _name_definition(option, given)
     is_algorithm = hasattr(given, "form") or hasattr(given, "rounds")
     if callable(given) or is_algorithm:

@@ -238,7 +238,7 @@ def test_a_result_that_another_program_has_saved(encoding: str) -> None:
         (b"{", "not a result of emucoll"),
         (b"[]", "not a result of emucoll"),
         (b"\xff\xfe", "not a result of emucoll"),
-        (b'{"schema":"emucoll.run/1","x":' + b"[" * 100_000, "too deeply nested"),
+        (b'{"schema":"emucoll.run/1","x":' + b"[" * 1_000_000, "too deeply nested"),
         (b'{"schema":"emucoll.run/1","nranks":1' + b"0" * 400 + b"}", "more than 300 digits"),
         (b'{"ok":true,"exit_code":0}', "schema"),
         (b'{"schema":"emucoll.run/2","ok":true}', "emucoll.run/2"),
