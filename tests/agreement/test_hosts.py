@@ -61,7 +61,7 @@ def test_times_on_paper(
     assert seconds == pytest.approx(expected_s, abs=SMALL_WRITES_S)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @BOTH_WAYS
 def test_large_messages_within_a_host_win(is_computed: bool) -> None:
     """The default cluster has 3 GB/s for a rank and 12.5 GB/s for a host, so the link is the limit

@@ -81,7 +81,7 @@ def test_runs_pass_below_and_fail_from_the_projected_size(
     confirm(first, setting)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_command_of_a_failure_has_a_skew_that_fits_its_size() -> None:
     skew = LateRanks(late_s={63: 0.5})
     first = project_on(f"{CLUSTER}+nofile=50", "pytorch-2.13", 64, start_skew=skew).fails[0]

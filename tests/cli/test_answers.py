@@ -115,7 +115,7 @@ def test_the_next_step_of_project_is_a_working_command_of_ett(
     assert the_point("--plan", "pytorch-2.13", "-np", 32, *CLUSTER).init_s < projected["total_s"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_size_layout_and_cluster_are_enough() -> None:
     result = asked(*JOB)
     (point,) = result.points
@@ -138,7 +138,7 @@ def test_ett_says_first_that_a_job_does_not_start(nofile: int, first: str) -> No
     assert ("ulimit -n" in answer[first]) == (first == "FAILS")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_failure_rate_replaces_only_that_of_the_default_profile() -> None:
     flags = ("--failures-per-1000-node-days", 5, "--restart", "5min")
     point = the_point(*JOB, *flags)
@@ -207,7 +207,7 @@ def test_the_verdict_has_both_training_times(stall: str, verdict: str) -> None:
     assert "600 s to restart (--restart)" in answer["restart"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_verbose_prints_on_a_terminal_what_a_pipe_gets(emucoll: Commands) -> None:
     flags = ("ett", "--profile", "ft-hsdp-98k", "--monte-carlo", 0)
     shown = emucoll.on_terminal(*flags, "-v", env={"COLUMNS": "1000"}).out

@@ -45,7 +45,7 @@ def check(emucoll: Commands, top: Path, *options: object) -> Ended:
     return emucoll("check", *options, "--base", "main", "--json", cwd=top)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_base_gets_generated_modules_whose_source_must_not_change(
     emucoll: Commands, top: Path
 ) -> None:
@@ -72,7 +72,7 @@ def test_the_base_neither_runs_nor_changes_the_working_trees_files(
     assert (top / "mine/generated/notes").read_text() == "mine"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_command_of_a_failure_finds_a_package_in_src(emucoll: Commands, tmp_path: Path) -> None:
     join = "def join(store, rank, world_size):\n    store.add('count', 1)\n"
     files = {"pyproject.toml": "", "src/mine/__init__.py": "", **DRIVER}
@@ -84,7 +84,7 @@ def test_the_command_of_a_failure_finds_a_package_in_src(emucoll: Commands, tmp_
     assert repeated.returncode == 1 and "AssertionError" in repeated.stderr, repeated.stderr
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_driver_need_not_be_committed(emucoll: Commands, top: Path) -> None:
     write(top, {**DRIVER, "mine/rendezvous.py": f"{RENDEZVOUS}    assert rank < 12\n"})
     ended = check(emucoll, top, "--program", "driver:main", "--max-np", 128)
@@ -126,7 +126,7 @@ def test_a_base_is_built_once_by_an_ignored_script(emucoll: Commands, tmp_path: 
     assert list(map(builds_of_base, scripts)) == [1, 0, 1]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("changed", "exit_code"),

@@ -324,7 +324,7 @@ def test_a_seed_gives_the_same_again_and_a_size_does_not_hang_on_others() -> Non
     assert other.low != alone.points[0].low
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_warnings() -> None:
     result = asked("--profile", "h100-98k", "-n", "1024,98304")
     texts = {each.code: each.text for each in result.warnings}

@@ -90,7 +90,7 @@ def test_a_process_killed_during_the_formation_is_named(emucoll: Commands, victi
     assert "kernel log" in ended.error["next"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("victim", ["worker 1", "store"])
 def test_a_process_killed_during_the_allgather_is_named(
     emucoll: Commands, tmp_path: Path, victim: str
@@ -106,7 +106,7 @@ def test_a_process_killed_during_the_allgather_is_named(
     assert (out / "result.json").read_bytes() == ended.out
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_server_killed_before_its_report_ends_the_run(emucoll: Commands) -> None:
     """Nobody waits for it till the deadline."""
     with emucoll.start("run", *LONG_ALLGATHER, "--steps", 200, "--json") as running:
@@ -134,7 +134,7 @@ def test_killed_while_the_processes_start(emucoll: Commands) -> None:
 # -- the deadline
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("formation", "phase", "rank"),

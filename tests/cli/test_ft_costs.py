@@ -165,7 +165,7 @@ def test_a_returning_replica_ends_if_a_step_outlasts_the_quorum_timeout() -> Non
     assert in_process(*VIRTUAL, *job, "--join-timeout", "60s,61s").document["best"] is None
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_quorum_timeout_applies_over_sockets(emucoll: Commands) -> None:
     job = (
         *("--replicas", 2, "--ranks-per-replica", 1, "--min-replicas", 2, "--steps", 50),

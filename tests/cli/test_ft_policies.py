@@ -49,7 +49,7 @@ def test_a_policy_that_does_not_return_ends_the_fuzzing(
     assert place_of_mistake(name) in violation["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["exits", "loops"])
 def test_a_failing_policys_line_is_named_over_sockets(emucoll: Commands, name: str) -> None:
     failed = emucoll("ft", "run", *JOB, *policy(name), "--json")

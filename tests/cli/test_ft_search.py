@@ -119,7 +119,7 @@ def test_a_program_that_cannot_be_searched_is_no_violation(
     assert cause in ended.error["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_global_that_a_restart_should_reset_is_named(emucoll: Commands, tmp_path) -> None:
     source = "SEEN = set()\ndef main(store, rank, world_size):\n    SEEN.add(rank)\n"
     (tmp_path / "stateful.py").write_text(source)
@@ -223,7 +223,7 @@ def main(store, rank, world_size):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_torn_file_is_found_accepted_and_seen_to_be_fixed(emucoll: Commands, tmp_path) -> None:
     def search_in(source: str, *flags: object) -> Ended:
         (tmp_path / "saves.py").write_text(source)

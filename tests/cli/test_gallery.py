@@ -56,7 +56,7 @@ def test_the_savings_are_no_data_rows() -> None:
     assert [line[0] for line in lines if "through a TCPStore" in line] == ["#"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_manual_shows_the_savings_that_are_printed() -> None:
     printed = in_process("gallery", "ncclx", "-np", 98304, "--draws", 0).out.decode()
     page = (CHECKOUT / "docs/guides/first-steps.md").read_text()

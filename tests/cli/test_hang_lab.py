@@ -93,7 +93,7 @@ def test_commands_are_scored(emucoll: Commands) -> None:
     } == outcomes
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_kept_jobs_are_scored_again_without_their_answers(
     emucoll: Commands, tmp_path: Path
 ) -> None:

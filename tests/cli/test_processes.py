@@ -28,7 +28,7 @@ class Looks(TcpStoreRing):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("command", [("run",), ("sweep", "--repeat", 2, "--out", "swept")])
 def test_workers_load_no_report_library_and_have_their_own_seeds(
     emucoll: Commands, tmp_path: Path, command: tuple[object, ...]

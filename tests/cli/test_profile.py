@@ -131,7 +131,7 @@ def test_what_was_measured_is_told_when_virtual_time_fails(
     assert (tmp_path / "kept" / "report.html").is_file()
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_virtual_time_answers_when_a_run_failed(emucoll: Commands, tmp_path: Path) -> None:
     fails_where("job.nranks == 24 and isinstance(rank.clock, TcpClock)", tmp_path)
     flags = ("--formation", "fails:Fails", "-np", "4,8,12,16,24", "--target", 512, "--repeat", 1)

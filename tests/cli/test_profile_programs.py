@@ -27,7 +27,7 @@ def warnings_of(document: dict[str, Any]) -> dict[str, str]:
     return {warning["code"]: warning["text"] for warning in document["warnings"]}
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_program_with_real_sockets_is_answered_from_sockets_alone(emucoll: Commands) -> None:
     ended = emucoll("profile", *program("real_socket"), *TINY, "--target", 98_304, cwd=CHECKOUT)
     assert ended.exit_code == 0, ended.err

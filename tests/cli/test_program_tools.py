@@ -38,7 +38,7 @@ def assert_no_word_of_rings(text: str) -> None:
     assert not {"formation", "formation_s", "ring", "formed", "blocks"} & set(text.split()), text
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_sweep_names_the_line_that_grows(tmp_path: Path) -> None:
     specs = api.specs(np="4..64", program=[startups.neighbour, startups.everybody], **VIRTUAL)
     result = api.sweep(specs, tmp_path)

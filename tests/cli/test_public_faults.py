@@ -19,7 +19,7 @@ from tests.cli.command import CHECKOUT, Commands, send
 from tests.cli.test_external import RECORD, be, wait_for
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_interrupted_system_calls_are_retried(emucoll: Commands) -> None:
     """nccl #1757: accept failed with EINTR. A process that is stopped and goes on has its waits
     interrupted so.

@@ -173,7 +173,7 @@ def test_a_browser_renders_every_chart_in_light_and_dark_mode(tmp_path: Path, of
     check_page(tmp_path, directory)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @needs_chromium
 def test_a_page_without_plotly_has_no_script_error(tmp_path: Path) -> None:
     from emucoll.harness.cli.html_report.build import write_report

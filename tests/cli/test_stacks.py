@@ -67,7 +67,7 @@ def test_tasks_of_a_rank_are_followed(emucoll: Commands, world: tuple[object, ..
     assert {place["call"] for place in error["stacks"]["places"]} == {"Listener.accept"}
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_running_command_answers_and_goes_on(emucoll: Commands) -> None:
     with emucoll.start(*WRONG_PARENT) as running:
         pid = running.process.pid

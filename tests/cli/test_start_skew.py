@@ -40,7 +40,7 @@ def test_the_estimate_and_the_deadline_include_the_skew() -> None:
     assert document["warnings"][0]["code"] == "deadline"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_late_rank_is_named_at_the_deadline(emucoll: Commands) -> None:
     flags = ("--start-skew", "ranks:5=50s", "--deadline", "5s", "--json")
     ended = emucoll("run", "-np", 16, *flags)

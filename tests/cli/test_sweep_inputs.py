@@ -92,7 +92,7 @@ def test_an_edited_groups_file_makes_new_runs(project: Path) -> None:
         assert new["total_s"] > old["total_s"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_every_module_of_a_program_counts(emucoll: Commands, project: Path) -> None:
     command = *SWEEP.split(), "--program", "job:main", "-np"
     assert emucoll(*command, 2, cwd=project).exit_code == 0
@@ -141,7 +141,7 @@ def test_a_generated_module_is_no_edit(project: Path) -> None:
         )
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_folder_that_was_taken_for_installed_packages_resumes(
     emucoll: Commands, project: Path
 ) -> None:

@@ -182,7 +182,7 @@ def test_the_fastest_is_ruled_out_if_it_would_time_out_at_the_target(tmp_path: P
     assert in_process("run", "-np", 64, "--world", "virtual", "--cluster", cluster).exit_code != 0
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_combination_whose_run_failed_is_ruled_out(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN)
     flags = "-np", "4,8", "--formation", "own:FailsFromEight,nccl-root", *SMALL
@@ -192,7 +192,7 @@ def test_a_combination_whose_run_failed_is_ruled_out(emucoll: Commands, tmp_path
     assert "FailsFromEight ring-pipelined is ruled out: its run of 8 ranks" in verdict_of(ended)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_record_sizes_do_not_compete(tmp_path: Path) -> None:
     flags = "-np", 4, "--formation", "nccl-root,tcpstore", "--record-bytes", "8,4096", *QUICK_STORE
     ranking = in_process("sweep", *flags, "--json", cwd=tmp_path).document["ranking"]
@@ -211,7 +211,7 @@ def test_a_single_combination_is_projected_only_on_request(tmp_path: Path) -> No
     assert {standing["kind"] for standing in forced["ranking"]} == {"projected"}
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "flags",
@@ -227,7 +227,7 @@ def test_peers_and_groups_are_projected_unasked(tmp_path: Path, flags: tuple[str
     ]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_own_algorithms_get_the_times_of_full_simulations(
     emucoll: Commands, tmp_path: Path
 ) -> None:

@@ -103,7 +103,7 @@ def test_without_json_the_error_is_on_stderr_alone() -> None:
 # -- what does not fit
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_too_many_for_the_descriptors_is_refused_with_the_most_that_fits(
     emucoll: Commands,
 ) -> None:

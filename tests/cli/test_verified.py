@@ -66,6 +66,7 @@ def code(tmp_path: Path) -> None:
     (tmp_path / "large.py").write_text(CODE)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("flags", "comment", "rank"),
     [

@@ -127,7 +127,7 @@ def test_an_exception_names_its_rank() -> None:
     assert (failed.exit_code, failed.error["rank"]) == (1, 3)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_large_allgather_is_vectorized_with_a_warning() -> None:
     flags = ("-np", 2048, "--plan", "nccl-2.30.7", "--world", "virtual")
     document = in_process("run", *flags, "--cluster", "h100-roce-16k", "--json").document

@@ -22,7 +22,7 @@ os.stat = real_stat
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_size_of_a_file_is_more_than_its_existence() -> None:
     environment = os.environ | torch_environment()
     printed = subprocess.check_output([sys.executable, "-c", LOOKS], env=environment, text=True)

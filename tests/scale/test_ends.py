@@ -81,6 +81,7 @@ def assert_ends_soon(world: str, nranks: int, within_s: float, seed: int, folder
     return took_s
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("world", WORLDS)
 def test_a_small_run_ends_soon_after_a_signal(world: str, tmp_path: Path) -> None:
     whole_s = whole_run_s(world, SMALL, tmp_path)

@@ -175,6 +175,7 @@ def test_a_ring_in_lockstep_stops_after_its_first_steps(nranks: int, steps: int)
     check_memory(result, nranks)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("formation", "nranks", "late_s"),
     [("nccl-root", 1024, 3), *in_full_tier(*((name, 4096, 20) for name in FORMATIONS))],
@@ -192,6 +193,7 @@ def test_a_late_rank_delays_and_does_not_break(formation: str, nranks: int, late
 # Whole initializations --------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("plan", "nranks"),
     [
@@ -204,6 +206,7 @@ def test_a_plan_runs_all_steps_of_its_allgathers(plan: str, nranks: int) -> None
     assert all(gather.steps == gather.of_steps for gather in result.allgathers)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("plan", "plan_ranks"),
     [

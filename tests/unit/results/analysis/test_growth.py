@@ -142,7 +142,7 @@ def test_whole_numbers_that_match_a_formula_by_chance_are_not_exact() -> None:
     assert low < count(TARGET) < high
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_no_value_without_noise_is_supported_and_far_off() -> None:
     scores = growing.score(growing.our_answer, seed=1, noise="no noise")
     for family in growing.FAMILIES:

@@ -135,7 +135,7 @@ def test_whatever_fits_fits_with_one_rank_less(demand: Demand, machine: Machine)
         assert fits(replace(demand, nranks=demand.nranks - 1), machine)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @given(demands(), tight_machines())
 def test_the_largest_fits_and_one_more_does_not(demand: Demand, machine: Machine) -> None:
     plan = choose_layout(demand, machine)

@@ -185,7 +185,7 @@ runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_run_is_not_over_before_its_processes_are_known(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -33,7 +33,7 @@ def output_of(code: str, folder: Path) -> Any:
     return json.loads(done.stdout)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_cpu_of_runs_is_not_counted_as_background_load(tmp_path: Path) -> None:
     """Though the process that has forked them all goes on."""
     code = """
@@ -58,7 +58,7 @@ class Notes(TcpStoreRing):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_each_run_inherits_the_controllers_current_state(tmp_path: Path) -> None:
     """Folder, environment and cores: not those of when it was forked."""
     cores = sorted(os.sched_getaffinity(0))

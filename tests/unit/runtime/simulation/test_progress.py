@@ -84,7 +84,7 @@ def wait_at_two_lines(store: Any, rank: int, world_size: int) -> None:
         store.wait(["go"])  # the others
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_program_shows_the_lines_at_which_its_ranks_are() -> None:
     options = {"world": "virtual", "cluster": "h100-roce-16k"}
     spec = api.spec(np=1600, program=f"{__name__}:wait_at_two_lines", **options)

@@ -277,7 +277,7 @@ def test_the_base_has_each_submodule_at_its_own_commit(top: Path, tmp_path: Path
     assert contents(top) == before
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @needs_lfs
 def test_git_lfs_gives_the_base_what_the_working_tree_has(
     top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

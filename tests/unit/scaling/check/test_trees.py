@@ -84,7 +84,7 @@ def test_each_has_its_own_module(repository: Repository) -> None:
         assert base.revision == here.revision
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("repository", [""], indirect=True)
 def test_a_run_in_each(repository: Repository) -> None:
     """The base's has one more request a rank; the candidate's cannot be imported."""

@@ -169,7 +169,7 @@ def test_polling_gets_its_line_but_no_figure() -> None:
     assert small_profile(program=f"{CAUSES}:polling").total_at_target_s is None
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_model_that_could_be_simulated_has_no_warning() -> None:
     warnings = small_profile(program=f"{CAUSES}:hidden_loop").warnings
     assert "no-scale-model" not in [warning.code for warning in warnings]

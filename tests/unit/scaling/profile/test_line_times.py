@@ -45,7 +45,7 @@ def test_times_that_were_recorded_on_a_busy_machine(times_us: list[float], grows
     assert (_fit_each_s(sizes, None, 98304).order.power > 0) == grows
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("is_repeatable", [False, True])
 def test_short_line_grows_only_if_a_second_timing_agrees(
     is_repeatable: bool, monkeypatch: pytest.MonkeyPatch

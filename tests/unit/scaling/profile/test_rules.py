@@ -50,7 +50,7 @@ def test_four_times_the_budget_simulates_four_times_the_ranks() -> None:
     assert largest[1] == 4 * largest[0]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_progress_of_a_quick_profile_nears_its_end() -> None:
     program = "tests.planted.at_scale:neighbour"
     limits = {"budget_s": 3600, "max_np": 32, "chooses_sizes": True}

@@ -123,7 +123,7 @@ def test_the_wait_for_a_task_that_has_failed_is_no_time_of_the_job() -> None:
     assert target_run_of(result).reached_s == pytest.approx(5, rel=0.05)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "target", "fails", "is_near"),

@@ -76,7 +76,7 @@ def test_a_burst_fails_where_it_is_longer_than_the_backlog(
     assert set(took) <= {0, *SYN_RETRIES_S}
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_ordered_fan_in_holds_where_an_unordered_one_does_not() -> None:
     """MCSclimate/MCT #56: 10,000 tasks, hours to minutes by one barrier. Here: half of a burst has
     given up after 131 s, and of those that come one after the other none waits.
