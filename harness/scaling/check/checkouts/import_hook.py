@@ -13,10 +13,10 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
 from types import ModuleType
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, NoReturn
 
 RULES_FILE, LOG_SUFFIX = "rules.json", ".log"
 MARKS_MODULE = "emucoll_line_marks"
@@ -128,8 +128,10 @@ class CheckoutFinder:
         spec = self._redirect(name, path, default_spec, file)
         if spec is not default_spec:
             file = _module_file(spec)
-        if file is not None:
+        if spec is not None and file is not None:
             self._log("loaded", name, file)
+            if self._rules.is_in_checkout(file):
+                _avoid_stale_bytecode(spec)
         return spec
 
     def _redirect(
@@ -216,6 +218,28 @@ class CheckoutFinder:
             return spec_from_file_location(name, file)
         self._log("withheld", name, file)
         return None
+
+
+class _UncachedLoader(SourceFileLoader):
+    """Compiles the source. Without a file's time, Python neither reads nor writes its bytecode."""
+
+    def path_stats(self, path: str) -> NoReturn:
+        raise OSError(f"the bytecode of {path} may be stale")
+
+
+def _avoid_stale_bytecode(spec: ModuleSpec) -> None:
+    """Python takes bytecode as current if the source has kept its size, and its time in whole
+    seconds. After a quick edit by a script, a check would run the earlier code and pass it.
+    """
+    loader = spec.loader
+    if type(loader) is not SourceFileLoader or spec.cached is None:
+        return
+    try:
+        edited_s, compiled_s = posix.stat(loader.path).st_mtime, posix.stat(spec.cached).st_mtime
+    except OSError:  # there is no bytecode yet
+        return
+    if int(edited_s) <= compiled_s <= edited_s:
+        spec.loader = _UncachedLoader(loader.name, loader.path)
 
 
 def _module_file(spec: ModuleSpec | None) -> str | None:

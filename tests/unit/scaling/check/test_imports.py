@@ -3,6 +3,7 @@ says which version it is, and a real interpreter prints it.
 """
 
 import os
+import py_compile
 import shutil
 import subprocess
 import sys
@@ -210,6 +211,20 @@ def test_a_submodule_is_shared_only_while_it_is_unchanged(top: Path, tmp_path: P
     assert words("helper", top / "library") == ["old", "new"]
     with pytest.raises(UsageError, match="from a submodule that differs"):
         words("built", top / "library")
+
+
+def test_an_edit_within_a_second_of_an_import_is_not_hidden_by_bytecode(top: Path) -> None:
+    commit(top, {"mine.py": OLD})
+    source, second = top / "mine.py", 1_700_000_000
+    os.utime(source, (second, second + 0.1))
+    by_time = py_compile.PycInvalidationMode.TIMESTAMP
+    bytecode = py_compile.compile(str(source), invalidation_mode=by_time)
+    os.utime(bytecode, (second, second + 0.2))
+    source.write_text(NEW)
+    os.utime(source, (second, second + 0.3))
+    without_hook = subprocess.check_output([sys.executable, "-c", PROBE, "mine"], text=True)
+    assert without_hook == "old\n"
+    assert words("mine", top) == ["old", "new"]
 
 
 @pytest.mark.ci
