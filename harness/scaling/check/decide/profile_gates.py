@@ -198,6 +198,11 @@ def _judge_waiting(profiles: Profiles) -> GateResult:
     if worst and worst.resource != "cpu" and worst.phase not in unfitted_in_base:
         return _fail_without_figure(profiles, WAITING, base_s, bound_s, worst)
     result = _result(profiles, WAITING, base_s, candidate_s, bound_s)
+    return blame_waiting(result, profiles)
+
+
+def blame_waiting(result: GateResult, profiles: Profiles) -> GateResult:
+    """Return the gate on waiting with the line that these profiles blame, if it has failed."""
     return _with_largest_rise(result, profiles, _waiting_s)
 
 
@@ -263,18 +268,23 @@ def _rank_bytes(finding: Finding) -> float:
     return (finding.per_rank_at_target or 0.0) if finding.resource == "memory" else 0.0
 
 
+def _name_across_edits(finding: Finding) -> str:
+    """An edit moves the lines, so their text names them. emucoll's own work has only its phase."""
+    return finding.source_line or finding.phase
+
+
 def _with_largest_rise(
     result: GateResult, profiles: Profiles, amount: Callable[[Finding], float]
 ) -> GateResult:
     """Return a failed gate with the line whose amount has risen most, and the effect of that."""
     if result.verdict != "fail" or not profiles.candidate.findings:
         return result
-    before: dict[str | None, float] = defaultdict(float)
+    before: dict[str, float] = defaultdict(float)
     for finding in profiles.base.findings:
-        before[finding.source_line] += amount(finding)  # an edit moves the lines
+        before[_name_across_edits(finding)] += amount(finding)
     worst = max(
         profiles.candidate.findings,
-        key=lambda finding: amount(finding) - before[finding.source_line],
+        key=lambda finding: amount(finding) - before[_name_across_edits(finding)],
     )
     basis = (
         "simulated" if all(map(has_finished, (profiles.base, profiles.candidate))) else "projected"

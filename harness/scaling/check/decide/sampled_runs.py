@@ -18,10 +18,17 @@ from emucoll.harness.scaling.check.decide.endings import (
     judge_unfinished,
     passed_gate,
 )
-from emucoll.harness.scaling.check.decide.findings import SMALL_RUNS_DONE, TARGET_DONE, Findings
+from emucoll.harness.scaling.check.decide.findings import (
+    LARGE_RUNS_DONE,
+    SMALL_RUNS_DONE,
+    TARGET_DONE,
+    Findings,
+)
 from emucoll.harness.scaling.check.decide.gates import agrees_with_base
 from emucoll.harness.scaling.check.decide.profile_gates import (
+    WAITING,
     Profiles,
+    blame_waiting,
     judge_profiles,
     profile_arguments,
     why_unusable,
@@ -94,6 +101,28 @@ def judge_size(
         if result.verdict == "fail":
             results[index] = replace(result, command=repeat)
     return results
+
+
+def name_slow_exchange(found: Findings) -> None:
+    """Give a failed gate on waiting the line of the user's AllGather that causes it.
+
+    A large AllGather is computed from its list of messages, so its lines have no samples. The full
+    profile that repeats the gate traces them. A check that passes does not pay for that.
+    """
+    without_samples = set()
+    for profiles in found.profiles:
+        run = profiles.candidate.target_run
+        if run is not None and run.allgather_at_once_s is not None:
+            without_samples.add((profiles.series, run.n))
+    for index, gate in enumerate(found.gates):
+        if (gate.metric, gate.verdict) != (WAITING, "fail"):
+            continue
+        if gate.of and gate.command and (gate.of, gate.nranks) in without_samples:
+            command = tuple(shlex.split(gate.command)[1:])
+            found.require(Request("looking for the line", (command,), BOTH_SIDES, LARGE_RUNS_DONE))
+            traced = Profiles(gate.of, *(found.profile(side, command) for side in BOTH_SIDES))
+            if why_unusable(traced) is None:
+                found.gates[index] = blame_waiting(gate, traced)
 
 
 def _judge(found: Findings, record: RunRecord, profiles: Profiles) -> list[GateResult]:

@@ -52,11 +52,13 @@ def compare_work(
 def _describe_allgathers(*runs: SizeRun) -> str:
     old_steps, new_steps = (run.counts["allgather.steps"] for run in runs)
     old, new = (format_duration(run.allgather_s or 0.0) for run in runs)
-    return (
+    text = (
         f"In the job, where ranks begin at different times, the AllGather takes them a mean of "
-        f"{new} instead of {old} after the last has begun. It has {new_steps:,} steps instead of "
-        f"{old_steps:,}."
+        f"{new} instead of {old} after the last has begun."
     )
+    if new_steps != old_steps:
+        text += f" It has {new_steps:,} steps instead of {old_steps:,}."
+    return text
 
 
 def _rise_per_rank(small: RunRecord, metric: str) -> float:

@@ -27,6 +27,21 @@ _TARGET, _QUICK = "--program mine:main --target 2048", "--program mine:main --ma
 _SHORT_BUDGET = "--program mine:main --target 32768 --budget 5s"
 _PAUSE = "    time.sleep(1)\n"
 _PODS = inspect.getsource(pods)
+_FORMATION = """
+from dataclasses import replace
+from emucoll.formation.tcpstore import TcpStoreRing
+
+class Mine(TcpStoreRing):
+    async def form(self, rank, job):
+        return await super().form(rank, replace(job, keeps_store=True))
+"""
+_FLAT_BROADCAST = """\
+        if comm.rank == 0:
+            for leader in comm.leaders[1:]:
+                await comm.send(leader, comm.have)
+        else:
+            await comm.recv(0)
+"""
 
 
 def _adds(count: int) -> str:
@@ -115,6 +130,16 @@ CHANGES = {
     ),
     "allgather-resends": Change(
         _PODS, _PODS.replace("(after, fresh,", "(after, comm.have,"), "--allgather mine:allgather"
+    ),
+    "allgather-flat-broadcast": Change(
+        _PODS,
+        _PODS.replace("        await broadcast(comm, mates)\n", _FLAT_BROADCAST),
+        "--allgather mine:allgather",
+    ),
+    "allgather-slower-lookup": Change(
+        _PODS + _FORMATION,
+        _PODS + _FORMATION.replace("keeps_store=True", "keeps_store=job.nranks < 1000"),
+        "--formation mine:Mine --allgather mine:allgather --target 16384",
     ),
     "allgather-larger-steps": Change(
         _PODS,

@@ -38,6 +38,8 @@ CASES = {
     "program-interrupted": ("inconclusive", "interrupted"),
     "program-new": ("inconclusive", "nothing-compared"),
     "allgather-resends": ("fail", "bound"),
+    "allgather-flat-broadcast": ("fail", "bound"),
+    "allgather-slower-lookup": ("fail", "bound"),
     "allgather-larger-steps": ("pass", "bound"),
     "allgather-improved": ("pass", "bound"),
     "allgather-fix-of-copying": ("pass", "bound"),
@@ -87,6 +89,7 @@ def test_verdict_and_rule(name: str) -> None:
         ("program-whole-hosts", "failed", "world_size % 8"),
         ("program-removed-cap", "target.waiting_s", "time.sleep"),
         ("program-quadratic-loop", "target.computation_s", "sum("),
+        ("allgather-flat-broadcast", "target.waiting_s", "comm.send(leader,"),
     ],
 )
 def test_a_failed_gate_names_the_planted_line(name: str, metric: str, code: str) -> None:
@@ -140,6 +143,12 @@ def test_an_allgather_is_judged_by_its_own_bytes_and_time() -> None:
     assert failed == {"allgather.bytes", "allgather_at_once_s"}
     more_bytes = gates["allgather.bytes"].candidate - gates["allgather.bytes"].base
     assert more_bytes == 192 * sum(range(191)) * 512 * 28
+
+
+def test_a_slower_lookup_of_addresses_is_not_blamed_on_a_line_of_the_allgather() -> None:
+    """The candidate's formation closes its connection, so each rank connects to the store again."""
+    gates = {gate.metric: gate for gate in decide(recorded.load("allgather-slower-lookup")).gates}
+    assert "asks the store for the addresses of its peers" in gates["target.waiting_s"].note
 
 
 def test_a_pass_says_what_has_become_better_and_nothing_that_has_not_moved() -> None:
