@@ -54,6 +54,18 @@ class SlowRank(TcpStoreRing):
         return await super().form(rank, job)
 
 
+class WaitsForAllHosts(TcpStoreRing):
+    """The first rank of each host waits for the keys of all hosts, in a single request."""
+
+    async def form(self, rank: Rank, job: Job) -> Ring:
+        if rank.rank == job.host_ranks(rank.rank)[0]:
+            store = await StoreClient.open(rank, job)
+            await store.set(f"host/{rank.rank}/is-up".encode(), b"1")
+            await store.wait([f"host/{leader}/is-up".encode() for leader in job.leaders])
+            store.close()
+        return await super().form(rank, job)
+
+
 class HotKey(TcpStoreRing):
     """Every rank reads one large value."""
 

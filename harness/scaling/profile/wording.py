@@ -277,8 +277,8 @@ class Wording:
                 )
             else:
                 text = (
-                    "No run has confirmed a saving, since it hardly matters with "
-                    f"{experiment.n:,} ranks."
+                    "No run has confirmed a saving, since the experiment had only "
+                    f"{experiment.n:,} ranks, where the cost hardly matters."
                 )
             if finding.saves_s is not None and experiment.n != target:
                 saving = _describe_saving(finding)

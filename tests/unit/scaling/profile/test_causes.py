@@ -245,6 +245,16 @@ def test_line_of_a_formation_is_named(name: str, code: str, law: str) -> None:
     assert verdict.law == law
 
 
+@pytest.mark.ci
+def test_one_growing_request_of_a_formation_is_not_taken_for_many() -> None:
+    code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
+    verdict = small_profile(max_size=256, **code).verdict
+    assert verdict is not None
+    assert "store.wait(" in source_at(verdict.location)
+    assert "more keys" in verdict.cause and "4 KiB" in verdict.cause
+    assert "multi_get" not in verdict.known_fix
+
+
 @full
 @pytest.mark.parametrize("seed", [1, 3, 6])
 def test_a_generated_design_gets_its_line_and_the_total_of_a_full_run(

@@ -144,7 +144,11 @@ def test_only_operations_that_users_call_are_named(phase: str, words: str) -> No
     ("without_s", "outcome"),
     [
         (1.5, "256 ranks again without this cost, and they started in 1.5 s instead of 2 s."),
-        (1.95, "No run has confirmed a saving, since it hardly matters with 256 ranks."),
+        (
+            1.95,
+            "No run has confirmed a saving, since the experiment had only 256 ranks, where the "
+            "cost hardly matters.",
+        ),
     ],
 )
 def test_the_saving_at_the_target_comes_before_the_small_experiment(

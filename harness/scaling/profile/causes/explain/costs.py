@@ -50,6 +50,8 @@ from emucoll.sim.causes.trail import Cost, Line, Piece, Site
 LARGE_BYTES = 2**30
 """The memory of a rank from which on it is the real problem of a line that also takes time."""
 _BULK_BYTES = 4096
+_CLEARLY_LONGER = 1.5
+"""At the next size, a request that grows with the job doubles. Any other only gains digits."""
 _ROUNDING_S = 1e-9
 _BATCHES = ("multi_get", "multi_set")
 _DONE_BY_EMUCOLL = (FORM, LOOK_UP, CONNECT_PEERS)
@@ -234,6 +236,8 @@ class CostsOfLines:
         site, main_cost = impact.cause.site, impact.blame.main_cost
         traffic = self._traffic_at(site)
         resource = _resource_of(site, main_cost, traffic)
+        if traffic is None and self._has_growing_batches(site):
+            resource = "bytes"
         if traffic is not None and any(traffic.counts[resource].values()):
             count = traffic.quantities[resource]
             is_superlinear = count.is_superlinear
@@ -241,7 +245,8 @@ class CostsOfLines:
             count = None
             is_superlinear = impact.order.power > MIN_SUPERLINEAR_EXPONENT
 
-        if self._is_mostly_reparsing(main_cost, impact) and not is_superlinear:
+        is_reparsing = self._is_mostly_reparsing(main_cost, impact)
+        if is_reparsing and not is_superlinear:
             time = replace(job_cost.amount, entity="store")
             return replace(job_cost, amount=time, bottleneck=explanations.LONG_REQUEST)
 
@@ -253,6 +258,8 @@ class CostsOfLines:
             cause = explanations.explain_traffic(
                 impact, resource, is_superlinear, server, is_polling
             )
+        if is_reparsing:  # the time then grows faster than the traffic
+            cause = cause._replace(cause=f"{cause.cause} {explanations.LONG_REQUEST.cause}")
         time = replace(job_cost.amount, entity=self._dominant_process(main_cost) or "rank")
         if count is None or server is None or impact.blame.chain_site:
             return replace(job_cost, amount=time, bottleneck=cause)
@@ -262,6 +269,14 @@ class CostsOfLines:
         if count.is_projected and (is_polling or not time.has_figure):
             count = replace(count, growth=time.growth, is_withheld=True)
         return replace(job_cost, amount=count, time=time, ranks=self._target, bottleneck=cause)
+
+    def _has_growing_batches(self, site: Site) -> bool:
+        """Return whether the store has seen a site's lists of keys get longer in a larger job."""
+        lengths = []
+        for trace in self._baseline.traces.values():
+            if site in trace.batches and trace.batches[site].pass_s:
+                lengths.append(trace.batches[site].reads_s / trace.batches[site].pass_s)
+        return len(lengths) > 1 and lengths[-1] > _CLEARLY_LONGER * lengths[-2]
 
     def _is_mostly_reparsing(self, cost: Cost, impact: Impact) -> bool:
         reparsing = fit_reparsing(self._baseline, cost)
@@ -524,4 +539,4 @@ def _moves_bulk(line: CountedLine | None) -> bool:
         return False
     requests, sizes = line.counts["requests"], line.counts["bytes"]
     mean_bytes = [sizes[n] / requests[n] for n in sorted(requests) if requests[n]][-2:]
-    return mean_bytes[-1] > _BULK_BYTES or mean_bytes[-1] > 1.5 * mean_bytes[0]
+    return mean_bytes[-1] > _BULK_BYTES or mean_bytes[-1] > _CLEARLY_LONGER * mean_bytes[0]

@@ -224,7 +224,7 @@ def _explain_busy_server(
         if site.operation == EXCHANGE:
             cause, remedy = "The messages become longer as the job grows.", _TREE_REMEDY
         elif resource == "bytes" and site.operation in ("wait", "check"):
-            cause = "Each rank names more keys as the job grows."
+            cause = "Each of these requests names more keys as the job grows."
             remedy = "Count the ranks with add, and wait for a single key that the last one sets."
         elif resource == "requests" and site.operation not in _READING_OPERATIONS:
             remedy = "Put several items into one request, such as multi_set, or send fewer."
