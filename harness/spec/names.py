@@ -29,6 +29,10 @@ def check_known_name(kind: Literal["plan", "formation", "AllGather"], name: str)
         if name in registry:
             return
         error = unknown_name_error(kind, name, registry)
+    if name.endswith(".py"):
+        module = name.removesuffix(".py").removeprefix("./").replace("/", ".")
+        text = f"{name!r} is a file. Name its module and the {kind} in it, as in {module}:NAME."
+        raise UsageError(text, error_code=error.error_code)
     raise UsageError(
         f"{error}. For your own {kind}, write module:name.", error_code=error.error_code
     )

@@ -10,7 +10,7 @@ from emucoll import api
 from emucoll.errors import HarnessError
 from emucoll.harness.results.schema import Kind, RunFailed
 from emucoll.harness.scaling.sweep import target
-from emucoll.harness.scaling.sweep.choice import _describe_lead
+from emucoll.harness.scaling.sweep.choice import _describe_lead, _describe_leaders
 from emucoll.harness.scaling.sweep.ranking import _is_within_noise, rank
 from emucoll.harness.scaling.sweep.schema import Standing, SweepResult
 from tests.cli.command import CHECKOUT, Commands, Ended
@@ -31,7 +31,7 @@ class Mine(TcpStoreRing):
 
 class FailsFromEight(TcpStoreRing):
     async def form(self, rank, job):
-        assert job.nranks < 8
+        assert job.nranks < 8, "too many"
         return await super().form(rank, job)
 
 class Rooted(NcclRoot):
@@ -190,6 +190,24 @@ def test_a_combination_whose_run_failed_is_ruled_out(emucoll: Commands, tmp_path
     assert ended.exit_code == 1
     assert "Choose nccl-root ring-pipelined." in verdict_of(ended)
     assert "FailsFromEight ring-pipelined is ruled out: its run of 8 ranks" in verdict_of(ended)
+    assert "AssertionError: too many" in verdict_of(ended)
+
+
+def test_the_quickest_formation_is_described_even_if_it_loses() -> None:
+    shared = {"comparison": 0, "nranks": 64, "allgather_s": 1.0}
+    standings = [
+        Standing(of=name, seconds=seconds, formation_s=formation_s, lookup_s=lookup_s, **shared)
+        for name, seconds, formation_s, lookup_s in [
+            ("first", 13.0, 8.0, 4.0),
+            ("second", 14.0, 8.0, 4.0),
+            ("third", 15.0, 7.9, 4.0),
+            ("reconnects", 16.0, 6.0, 9.0),
+            ("last", 17.0, 6.0, 9.0),
+        ]
+    ]
+    sentences = list(_describe_leaders(standings))
+    assert [sentence.split()[0] for sentence in sentences] == ["first", "second", "reconnects"]
+    assert "6 s to form the ring, 9 s to look up addresses" in sentences[-1]
 
 
 @pytest.mark.full

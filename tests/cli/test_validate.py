@@ -105,6 +105,7 @@ def test_a_users_formation_is_validated_and_then_projected(
         (("--regime", "latency"), "no regime is called 'latency'"),
         (("--formation", "tcpstor"), "no formation is called 'tcpstor'"),
         (("--allgather", "rings"), "no AllGather is called 'rings'"),
+        (("--allgather", "mine/racks.py"), "as in mine.racks:NAME"),
         (("--repeat", 0), "--repeat is 0: expected 1 to 100"),
         (("--out", ""), "--out is empty"),
     ],

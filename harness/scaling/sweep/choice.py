@@ -53,9 +53,16 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
 
 
 def _describe_leaders(comparison: Sequence[Standing]) -> Iterator[str]:
-    """Say where the time of the first two goes, and whether another AllGather is quicker itself."""
+    """Say where the time of the first two goes, and whether another formation or AllGather is
+    quicker by itself.
+    """
     working = [standing for standing in comparison if standing.failure is None]
-    yield from filter(None, map(_describe_parts, working[:2]))
+    described = working[:2]
+    for standing in working[2:]:
+        least_s = min(row.formation_s or 0.0 for row in described)
+        if standing.formation_s and MIN_RATIO["time"] * standing.formation_s < least_s:
+            described.append(standing)
+    yield from filter(None, map(_describe_parts, described))
     alone_s = {row.of: row.allgather_s for row in working if row.allgather_s is not None}
     if working and working[0].of in alone_s:
         quickest = min(alone_s, key=alone_s.__getitem__)

@@ -87,11 +87,18 @@ def explain_failures(spec: SweepSpec, runs: Mapping[Point, RunResult]) -> RunErr
     return RunError(
         code=code,
         what=f"{what} {smallest.spec.label} with {pluralize(smallest.spec.nranks, 'rank')}.",
-        evidence=None if error is None else error.what,
+        evidence=None if error is None else _what_has_happened(error),
         cause=None if error is None else error.cause,
         next=f"For the details, run `emucoll show {smallest.id} --in {shlex.quote(spec.out)}`. "
         + remedy,
     )
+
+
+def _what_has_happened(error: RunError) -> str:
+    """Return a run's failure, with the exception if the user's code has raised one."""
+    if error.traceback and error.evidence:
+        return f"{as_sentence(error.what)} {error.evidence.splitlines()[0]}"
+    return error.what
 
 
 def _describe_growth(result: SweepResult, spec: SweepSpec) -> str:

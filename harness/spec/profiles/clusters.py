@@ -350,7 +350,7 @@ def list_keys() -> dict[str, Key]:
 
 
 def _how_to_enlarge(hosts: int) -> str:
-    return f" (write hosts = {hosts} in a cluster's file, or +hosts={hosts} after its name)"
+    return f" (write hosts = {hosts} in its file, or +hosts={hosts} after its name in --cluster)"
 
 
 def _find_mistakes(values: Mapping[str, Value]) -> Iterator[str]:
