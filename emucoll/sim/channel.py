@@ -240,6 +240,10 @@ class VirtualChannel(Pollable):
 
     def _read(self) -> None:
         """Spend the CPU time of a read, then resume the reader, whose data has arrived."""
+        # A read that a timeout has abandoned serves the next reader. The end of a second read
+        # would later wake a reader for which nothing has arrived.
+        if self._is_reading:
+            return
         network = self.network
         costs, loop = network.costs, network.loop
         if seconds := costs.recv_s + costs.contention_s if self.both_ways else costs.recv_s:

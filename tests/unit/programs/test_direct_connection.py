@@ -6,6 +6,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -189,6 +190,25 @@ def test_random_programs_have_the_same_results(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.timeout(1800)
 def test_many_random_programs_have_the_same_results(monkeypatch: pytest.MonkeyPatch) -> None:
     compare(range(50, 450), monkeypatch)
+
+
+def get_with_ever_longer_timeouts(store: Any, rank: int, world_size: int) -> None:
+    store.set("key", "value")
+    for microseconds in range(100, 3000, 20):
+        store.set_timeout(timedelta(microseconds=microseconds))
+        with suppress(RuntimeError):
+            store.get("key")
+        store.set_timeout(timedelta(seconds=1))
+        assert store.get("key") == b"value"
+
+
+def test_a_timeout_during_the_read_of_its_answer_leaves_the_connection_usable() -> None:
+    """The ranks share a CPU, so a read that is left over ends during a later call."""
+    program = f"{__name__}:get_with_ever_longer_timeouts"
+    resolved, setting = prepare(spec(np=3, world="virtual", cluster="ethernet-64", program=program))
+    costs = replace(setting.costs, recv_s=400e-6)
+    result = run_on_cluster(resolved, replace(setting, costs=costs, sharing=(range(3),)))
+    assert result.ok, result.error
 
 
 @pytest.mark.parametrize(
