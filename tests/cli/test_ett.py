@@ -121,9 +121,9 @@ def test_a_usage_error_prints_a_json_document(flags: tuple[object, ...], what: s
 @pytest.mark.full
 def test_the_start_up_time_of_a_plan_is_projected(emucoll: Commands) -> None:
     few = ("-n", 64, "--failures-per-1000-node-days", 3.79, "--monte-carlo", 0, "--json")
-    ended = emucoll("ett", *few, "--plan", "ncclx,nccl-2.22.3", "--cluster", "ethernet-64")
-    flags = ("--plan", "ncclx,nccl-2.22.3", "-np", 64, "--cluster", "ethernet-64", "--draws", 0)
-    projected = emucoll("project", *flags, "--json").document
+    flags = "--plan", "ncclx,nccl-2.22.3", "--cluster", "ethernet-64+store_read=none"
+    ended = emucoll("ett", *few, *flags)
+    projected = emucoll("project", *flags, "-np", 64, "--draws", 0, "--json").document
     inits = [point["init_s"] for point in ended.document["points"]]
     assert inits == [plan["total_s"] for plan in projected["plans"]]
     # Among so few ranks, ncclx loses more in the steps within a host than it gains elsewhere.

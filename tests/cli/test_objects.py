@@ -141,8 +141,9 @@ def test_sweep_profile_and_project_take_objects(own: ModuleType, tmp_path: Path)
     job = {"np": 16, "cluster": "ethernet-64", "draws": 0, "formation": FORMATIONS["tcpstore"]}
     [plan] = api.project(allgather=ALL_ALLGATHERS["ring"], **job).plans
     assert plan.name == "tcpstore ring"
-    with pytest.raises(api.Undecided, match="cannot project tcpstore own_algorithms:OwnBruck"):
-        api.project(allgather=own.OwnBruck, **job)  # nobody has validated its model
+    unvalidated = api.project(allgather=own.OwnBruck, **job)
+    assert [plan.name for plan in unvalidated.plans] == ["tcpstore own_algorithms:OwnBruck"]
+    assert "validation-borrowed" in {warning.code for warning in unvalidated.warnings}
 
 
 @pytest.mark.full

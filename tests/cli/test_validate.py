@@ -90,12 +90,13 @@ def test_a_users_formation_is_validated_and_then_projected(
 
     plan = ("--plan", "mine:PLAN", "-np", 64, "--cluster", "ethernet-64", "--draws", 0, "--json")
     without = emucoll("project", *plan, cwd=tmp_path)
-    assert (without.exit_code, without.document["ok"]) == (4, False)
-    assert "was never checked against a run" in without.document["error"]["what"]
+    assert (without.exit_code, without.document["ok"]) == (0, True)
+    assert "validation-borrowed" in without.warnings
     projected = emucoll("project", *plan, "--validation", "mine.json", cwd=tmp_path).document
     assert projected["ok"]
     assert {ground["part"] for ground in projected["grounds"]} == {"mine:Mine", "ring-bidir"}
     codes = {warning["code"] for warning in projected["warnings"]}
+    assert "validation-borrowed" not in codes
     assert ("validation-undecided" in codes) is not document["decided"]
 
 
