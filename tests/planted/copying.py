@@ -96,9 +96,13 @@ def keeps_a_table(store: Any, rank: int, world_size: int) -> None:
 
 
 class BeforeForming(TcpStoreRing):
-    """The ranks compute at the same time, and each a little longer than the one before it."""
+    """The ranks compute at the same time, and each a little longer than the one before it.
+
+    Even on a fast processor, the difference must exceed the store's time for a rank. Otherwise
+    the critical path goes through the store's queue, and not through the slowest rank.
+    """
 
     async def form(self, rank: Any, job: Any) -> Any:
         for _ in range(rank.rank):
-            hashlib.pbkdf2_hmac("sha256", b"", b"", 300)  # BeforeForming
+            hashlib.pbkdf2_hmac("sha256", b"", b"", 3000)  # BeforeForming
         return await super().form(rank, job)
