@@ -56,6 +56,8 @@ class Trace:
     """An optional function that gets a rank's number, its request to the store and the reply. The
     rank's own code is on the stack. A formation reports only its writes, and no replies.
     """
+    on_store_batch: Callable[[int, Request], None] | None = None
+    """The same for any request of several keys, before it is sent."""
 
     def __init__(self, count: int, now: Callable[[], float] = monotonic) -> None:
         """`now` reads the ranks' clock, in seconds."""

@@ -212,6 +212,8 @@ class StoreClient:
         many, answer = _prepare_multi_get(keys, value_bytes), b""
         await self.wait(many.keys)
         self._rank.trace.requests += 1
+        if (note := self._rank.trace.on_store_batch) is not None and len(keys) > 1:
+            note(self._rank.rank, Request(Op.MULTI_GET, keys))
         await self.channel.send(many.get)
         while len(answer) < many.answer_bytes:
             piece = await self.channel.recv_some(min(many.answer_bytes - len(answer), READ_BYTES))
@@ -227,6 +229,8 @@ class StoreClient:
     async def wait(self, keys: tuple[bytes, ...]) -> None:
         """Wait until all keys exist."""
         self._rank.trace.requests += 1
+        if (note := self._rank.trace.on_store_batch) is not None and len(keys) > 1:
+            note(self._rank.rank, Request(Op.WAIT, keys))
         is_encoded = keys is _last_multi_get.keys
         await self.channel.send(_last_multi_get.wait if is_encoded else wait_request(keys))
         answer = await self.channel.recv(1)

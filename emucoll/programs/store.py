@@ -351,6 +351,11 @@ def call(
                 shared.usage.note_wait(timeout.total_seconds())
             on_end = connection.process.observe_call(site, *_shown_arguments(request, wait))
             _handle_signal_before_call(connection)
+        rank = connection.process.rank
+        if rank.trace.on_store_batch is not None:
+            for sent in (wait, request):
+                if sent is not None and len(sent.keys) > 1:
+                    rank.trace.on_store_batch(rank.rank, sent)
         try:
             result = connection.exchange(wait, timeout, request)
             if on_end is not None:
@@ -366,7 +371,6 @@ def call(
         except (NetworkError, RemoteProtocolError, LocalProtocolError) as error:
             failure = pytorch_class(DistNetworkError)(str(error))
         else:
-            rank = connection.process.rank
             if request is not None and rank.trace.on_store_request is not None:
                 rank.trace.on_store_request(rank.rank, request, result)
             return result

@@ -146,6 +146,23 @@ def long_request(store: Any, rank: int, world_size: int) -> None:
     store.get(f"place/{rank}")
 
 
+def waits_for_all_hosts(store: Any, rank: int, world_size: int) -> None:
+    if rank % 8 == 0:
+        store.set(f"host/{rank}", "up")
+        store.wait([f"host/{leader}" for leader in range(0, world_size, 8)])
+    store.set(f"address/{rank}", "here")
+    store.get(f"address/{(rank + 1) % world_size}")
+
+
+def names_all_hosts(store: Any, rank: int, world_size: int) -> None:
+    """No reply shows when the store has handled the long request."""
+    if rank % 8 == 0:
+        keys = [f"host/{leader}" for leader in range(0, world_size, 8)]
+        store.multi_set(keys, ["up"] * len(keys))
+    store.set(f"address/{rank}", "here")
+    store.get(f"address/{(rank + 1) % world_size}")
+
+
 def race(store: Any, rank: int, world_size: int) -> None:
     seen = store.compare_set("slot", "", "0")
     while True:

@@ -15,8 +15,10 @@ from emucoll.harness.scaling.profile.causes.measure.branches import (
     find_branches,
 )
 from emucoll.harness.scaling.profile.causes.measure.sampled import process
+from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
+from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.target_flame_graph import target_svg
 from tests.cli.command import is_sampled_run
 from tests.unit.scaling.profile.small_profiles import profile_with_target, small_profile, source_at
@@ -66,6 +68,29 @@ def test_the_total_ends_with_the_last_rank() -> None:
     options = {"program": f"{PLANTED}:only_sets", "world": "virtual", "cluster": "h100-roce-98k"}
     plain = run(spec(np=TARGET, **options))
     assert target_run_of(profiled("only_sets")).reached_s == pytest.approx(plain.total_s, abs=0.02)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("kind", "name", "call"),
+    [
+        ("formation", "bottlenecks:WaitsForAllHosts", "store.wait("),
+        ("program", "causes:waits_for_all_hosts", "store.wait("),
+        ("program", "causes:names_all_hosts", "store.multi_set("),
+    ],
+)
+def test_the_stores_work_on_many_keys_belongs_to_the_line_that_sent_them(
+    kind: str, name: str, call: str
+) -> None:
+    """The calls of other ranks wait behind it, and return first."""
+    code = {kind: f"tests.planted.{name}"} | ({"allgather": "none"} if kind == "formation" else {})
+    slow_keys = ProfileSpec(n=(8,), target=512, cluster="h100-roce-98k+lookup=1ms", **code)  # type: ignore[arg-type]
+    with process.SampledRun(slow_keys, 512, max_cpu_s=60) as sampled:
+        seen = sampled.wait(lambda *_: True)
+    longest = max(seen.times, key=lambda time: time.seconds)
+    assert call in source_at(location_of(longest.stack[-1]))
+    # Each of the 64 hosts names 64 keys, of which the first is free.
+    assert longest.seconds == pytest.approx(64 * 63 * 1e-3, rel=0.05)
 
 
 @pytest.mark.ci

@@ -65,15 +65,27 @@ class _Computation(NamedTuple):
     stack: Stack
 
 
+class _Batch(NamedTuple):
+    """The store's work on the keys of one request."""
+
+    until_s: float
+    from_s: float
+    stack: Stack
+
+
 class _Sample(NamedTuple):
     seconds: float
     computation: _Computation | None
     """One that was under way when the sample was taken."""
+    batch_stack: Stack
+    """The call on whose keys the store was working then, or empty."""
 
 
 class Timeline:
     """Samples virtual time. A sample belongs to the call that returns next in any rank, because the
     job could not go on without that. While a server is busy, these are the calls that it serves.
+    A request of many keys takes far longer than the others and may return much later, so it gets
+    the samples during which the store works on it.
 
     Unlike a critical path, this gives a share to costs that overlap with a longer one.
     """
@@ -90,6 +102,8 @@ class Timeline:
         """A heap of the computations that have not ended in virtual time, the next to end first."""
         self._computing_until_s: dict[int, float] = {}
         """By rank, when its latest computation ends."""
+        self._batches: deque[_Batch] = deque()
+        """Those that the store has not finished, in the order in which it works on them."""
         self._resumed_stack: Stack = ()
         self._ended_s: float | None = None
         self._events_left_to_watch = 0
@@ -103,6 +117,10 @@ class Timeline:
         from_s = max(self._loop.now, self._computing_until_s.get(rank, 0.0))
         self._computing_until_s[rank] = from_s + seconds
         heapq.heappush(self._computations, _Computation(from_s + seconds, from_s, rank, stack))
+
+    def add_batch(self, stack: Stack, from_s: float, until_s: float) -> None:
+        """Note when the store works on the keys of a call."""
+        self._batches.append(_Batch(until_s, from_s, stack))
 
     def forget(self) -> None:
         """Leave the time so far out of the result."""
@@ -135,7 +153,11 @@ class Timeline:
         while computations and computations[0].until_s < now_s:
             heapq.heappop(computations)
         under_way = computations[0] if computations and computations[0].from_s <= now_s else None
-        self._unassigned.append(_Sample(now_s - self._sampled_until_s, under_way))
+        batches = self._batches
+        while batches and batches[0].until_s < now_s:
+            batches.popleft()
+        batch_stack = batches[0].stack if batches and batches[0].from_s <= now_s else ()
+        self._unassigned.append(_Sample(now_s - self._sampled_until_s, under_way, batch_stack))
         self._sampled_until_s = now_s
 
     def _watch_for_return(self, frame: FrameType, event: str, _value: object) -> None:
@@ -152,13 +174,13 @@ class Timeline:
 
     def _assign(self, is_progress: bool) -> None:
         """Give each pending sample to its computation, unless the job has gone on without that."""
-        for seconds, computation in self._unassigned:
+        for seconds, computation, batch_stack in self._unassigned:
             if computation is not None and (
                 not is_progress or computation.until_s <= self._loop.now
             ):
                 self._seconds[StackActivity(computation.stack, is_computation=True)] += seconds
-            elif self._resumed_stack:
-                self._seconds[StackActivity(self._resumed_stack, is_computation=False)] += seconds
+            elif stack := batch_stack or self._resumed_stack:
+                self._seconds[StackActivity(stack, is_computation=False)] += seconds
         self._unassigned.clear()
 
     def finish(self, has_failed: bool) -> tuple[float, list[TimeOfStack]]:
@@ -171,7 +193,7 @@ class Timeline:
         if has_failed:
             # No code of the user's has run since the error. emucoll has only waited to see if
             # anybody handles it, so the job has ended before these samples.
-            now_s -= sum(seconds for seconds, _ in self._unassigned)
+            now_s -= sum(sample.seconds for sample in self._unassigned)
             self._unassigned.clear()
         self._assign(is_progress=False)  # no further call will return
         end_s = now_s

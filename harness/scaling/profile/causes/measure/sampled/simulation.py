@@ -68,17 +68,22 @@ from emucoll.harness.scaling.profile.causes.users_lines import (
     line_of,
     location_of,
     owner_of,
+    users_stack,
 )
 from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.scaling.profile.size_runs import is_timeout_or_limit
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.resolved import resolve
+from emucoll.net.base import Channel
 from emucoll.programs import watchdog
 from emucoll.programs.calls import CallSite
 from emucoll.programs.green import current_thread
 from emucoll.programs.process import Shared
 from emucoll.rank import Job, Rank
 from emucoll.sim.causes.trail import Line
+from emucoll.sim.channel import VirtualChannel
+from emucoll.wire.tcpstore import Op
+from emucoll.wire.tcpstore import Request as StoreRequest
 
 STOP = signal.SIGUSR1
 """The signal with which the profile asks for what a run has shown so far."""
@@ -135,6 +140,21 @@ class _Run(KnowsRunningRank):
     on_end: Callable[[], NoReturn]
     on_lack_of_memory: Callable[[], NoReturn]
     shared: _SampledShared | None = None
+    batch_stacks: dict[tuple[int, Op, bytes], Stack]
+    """The calls whose batches are on their way to the store, by rank, operation and first key."""
+
+    def note_batch(self, rank: int, request: StoreRequest) -> None:
+        """See Trace.on_store_batch. The rank may have gone on by the time the store handles it."""
+        first_key = bytes(request.keys[0])  # a formation may pass a bytearray
+        self.batch_stacks[rank, request.op, first_key] = users_stack(sys._getframe())
+
+    def _charge_batch(self, channel: Channel, request: StoreRequest) -> None:
+        assert isinstance(channel, VirtualChannel)
+        cpu, rank = channel.network.cpu, channel.peer.network.number
+        from_s = max(self.loop.now, cpu.free_at)
+        super()._charge_batch(channel, request)
+        stack = self.batch_stacks.pop((rank, request.op, request.keys[0]), ())
+        self.timeline.add_batch(stack, from_s, cpu.free_at)
 
     def _make_program(self, make_ranks: Callable[..., ProgramRanks], job: Job) -> ProgramRanks:
         program = super()._make_program(partial(make_ranks, make_shared=_SampledShared), job)
@@ -263,6 +283,7 @@ class SampledSimulation:
             run.skipper = self._skipper
             run.on_first_fault = self._computed_s.clear
             run.trace.on_store_request = self._collisions.note
+            run.batch_stacks, run.trace.on_store_batch = {}, run.note_batch
             run.on_end = self._end_with_outcome
             run.on_lack_of_memory = partial(self._end, "out-of-memory")
             run.timeline = Timeline(run.loop, self._is_polling)
