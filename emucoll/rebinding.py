@@ -39,7 +39,7 @@ def _rebind_definition(value: Any, module_name: object, replacements: Replacemen
 def _rebind_defaults(function: FunctionType, replacements: Replacements) -> None:
     # Python stops optimizing the calls of a function whose defaults were set, even to equal ones.
     defaults = function.__defaults__ or ()
-    if any(id(old) in replacements for old in defaults):
+    if defaults and any(id(old) in replacements for old in defaults):
         function.__defaults__ = tuple(replacements.get(id(old), old) for old in defaults)
     keyword_defaults = function.__kwdefaults__ or {}
     for name, old in keyword_defaults.items():

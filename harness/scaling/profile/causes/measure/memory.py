@@ -64,12 +64,11 @@ def find_allocations(
         watched = baseline.meters[n].uses().keys()
         meter = MemoryMeter(watched if len(watched) < n else usual_ranks(n))
         gc.freeze()  # the meter collects garbage, which then skips everything older than the run
-        tracemalloc.start()
         try:
             left_s = min(end_s - experiments.budget.used_s, experiments.budget.left_s())
             trace = experiments.attempt(n, Scaling(), meter, left_s)
         finally:
-            tracemalloc.stop()
+            meter.end_job()
             gc.unfreeze()
         if trace is None:
             break

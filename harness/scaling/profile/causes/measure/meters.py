@@ -68,6 +68,9 @@ class Meter:
     def forget(self) -> None:
         """Drop what has been counted so far."""
 
+    def end_job(self) -> None:
+        """Release what the meter needs only while ranks run."""
+
 
 @dataclass(slots=True)
 class LineUse:
@@ -220,7 +223,10 @@ class TimeMeter(LineMeter):
 
 class MemoryMeter(LineMeter):
     """Gives each line the bytes by which it has raised its rank's peak, so that the lines of a rank
-    add up to that peak. tracemalloc must be running.
+    add up to that peak.
+
+    tracemalloc runs from the first watched turn until `end_job`. It would make the search of all
+    modules before and after a program's run many times slower.
     """
 
     def __init__(self, ranks: Container[int]) -> None:
@@ -232,10 +238,16 @@ class MemoryMeter(LineMeter):
     def begin_turn(self, rank: int) -> None:
         """See Meter."""
         self._turns[rank] += 1
+        if rank in self._ranks:
+            tracemalloc.start()  # this does nothing if it is running
         if rank in self._ranks and self._turns[rank] <= _MAX_COLLECTIONS:
             # This empties CPython's free lists, from which thousands of objects would come unseen.
             gc.collect()
         super().begin_turn(rank)
+
+    def end_job(self) -> None:
+        """See Meter."""
+        tracemalloc.stop()
 
     def _settle(self, use: LineUse) -> None:
         held_bytes, peak_bytes = tracemalloc.get_traced_memory()

@@ -240,6 +240,7 @@ class TracedRun(VirtualRun):
         super()._count_finished(rank)
         self.last_trail = self.loop.trail
         if self.done == self.spec.nranks:  # what follows is emucoll's cleanup
+            self.meter.end_job()
             self.loads = {cost: _summarize(seconds) for cost, seconds in self.loop.loads.items()}
 
 
