@@ -248,7 +248,7 @@ def test_line_of_a_formation_is_named(name: str, code: str, law: str) -> None:
 @pytest.mark.ci
 def test_one_growing_request_of_a_formation_is_not_taken_for_many() -> None:
     code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
-    verdict = small_profile(max_size=256, **code).verdict
+    verdict = small_profile(max_size=128, **code).verdict
     assert verdict is not None
     assert "store.wait(" in source_at(verdict.location)
     assert "more keys" in verdict.cause and "4 KiB" in verdict.cause
