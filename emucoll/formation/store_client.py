@@ -6,6 +6,7 @@ This module must not know which network it runs on.
 
 import random
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Protocol
 
 import numpy as np
@@ -99,8 +100,8 @@ class _MultiGet:
         if len(wrong):
             its = value_length(rows[wrong[0], :LENGTH_BYTES].tobytes())
             raise RemoteProtocolError(
-                f"the store answered MULTI_GET with {its} bytes for {self.keys[wrong[0]]!r}, not "
-                f"{self.value_bytes}"
+                f"the store answered MULTI_GET with {its} bytes for {self.keys[wrong[0]]!r}, but "
+                f"the call has value_bytes={self.value_bytes}"
             )
         return rows[:, LENGTH_BYTES:].tobytes()
 
@@ -117,6 +118,13 @@ def _prepare_multi_get(keys: tuple[bytes, ...], value_bytes: int) -> _MultiGet:
     if not is_last or value_bytes != _last_multi_get.value_bytes:
         _last_multi_get = _MultiGet(keys, value_bytes)
     return _last_multi_get
+
+
+def _refuse_text(*strings: object) -> None:
+    """PyTorch's client also takes `str`, so this is a common mistake."""
+    for string in strings:
+        if isinstance(string, str):
+            raise TypeError(f"a formation's keys and values are bytes: use {string!r}.encode()")
 
 
 class Store(Protocol):
@@ -177,6 +185,7 @@ class StoreClient:
 
     async def set(self, key: bytes, value: bytes) -> None:
         """Store a value under a key. The store does not answer."""
+        _refuse_text(key, value)
         self._rank.trace.requests += 1
         if (note := self._rank.trace.on_store_request) is not None:
             note(self._rank.rank, Request(Op.SET, (key,), (value,)), None)
@@ -184,6 +193,7 @@ class StoreClient:
 
     async def add(self, key: bytes, delta: int) -> int:
         """Add `delta` to the number under a key and return the new total."""
+        _refuse_text(key)
         self._rank.trace.requests += 1
         if (note := self._rank.trace.on_store_request) is not None:
             note(self._rank.rank, Request(Op.ADD, (key,), (), delta), None)
@@ -207,13 +217,15 @@ class StoreClient:
 
     async def multi_get(self, keys: tuple[bytes, ...], value_bytes: int) -> bytes:
         """Wait until all keys exist, then return their values as one byte string. This takes two
-        requests. Each value must have `value_bytes` bytes.
+        requests. Each value must have `value_bytes` bytes. For thousands of keys, the store's time
+        grows with the square of their number.
         """
+        _refuse_text(*islice(keys, 1))
         many, answer = _prepare_multi_get(keys, value_bytes), b""
         await self.wait(many.keys)
         self._rank.trace.requests += 1
         if (note := self._rank.trace.on_store_batch) is not None and len(keys) > 1:
-            note(self._rank.rank, Request(Op.MULTI_GET, keys))
+            note(self._rank.rank, Request(Op.MULTI_GET, tuple(keys)))
         await self.channel.send(many.get)
         while len(answer) < many.answer_bytes:
             piece = await self.channel.recv_some(min(many.answer_bytes - len(answer), READ_BYTES))
@@ -228,9 +240,10 @@ class StoreClient:
 
     async def wait(self, keys: tuple[bytes, ...]) -> None:
         """Wait until all keys exist."""
+        _refuse_text(*islice(keys, 1))
         self._rank.trace.requests += 1
         if (note := self._rank.trace.on_store_batch) is not None and len(keys) > 1:
-            note(self._rank.rank, Request(Op.WAIT, keys))
+            note(self._rank.rank, Request(Op.WAIT, tuple(keys)))
         is_encoded = keys is _last_multi_get.keys
         await self.channel.send(_last_multi_get.wait if is_encoded else wait_request(keys))
         answer = await self.channel.recv(1)

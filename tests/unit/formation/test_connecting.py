@@ -330,6 +330,26 @@ async def test_a_value_that_is_there(world: World) -> None:
     assert rank.trace.requests == 4
 
 
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [
+        ("set", ("k", b"v")),
+        ("set", (b"v", "k")),
+        ("add", ("k", 1)),
+        ("get", ("k", 28)),
+        ("wait", ({"k"},)),
+        ("multi_get", (["k", "l"], 28)),
+    ],
+)
+async def test_text_is_refused_with_the_remedy(
+    world: World, method: str, arguments: tuple[object, ...]
+) -> None:
+    store = await scripted(world, greets)
+    client = await StoreClient.open(make_rank(world.network()), job(store))
+    with pytest.raises(TypeError, match=r"are bytes: use 'k'\.encode\(\)"):
+        await getattr(client, method)(*arguments)
+
+
 # Roots ------------------------------------------------------------------------------------------
 
 
