@@ -128,7 +128,7 @@ SUPERLINEAR_TRAFFIC = {
         "and wait for a single key.",
     ),
     "bytes": Bottleneck(
-        "Each rank transfers more bytes as the job grows.",
+        "Each rank that comes here transfers more bytes as the job grows.",
         "Send each rank only the part that it needs.",
     ),
     "connections": CONNECTIONS._replace(

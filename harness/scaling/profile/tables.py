@@ -104,7 +104,7 @@ def _findings_table(findings: Sequence[Finding], target: int) -> Table:
     caption = f"The findings at {target:,} ranks, starting with the worst."
     units = {UNITS.get(finding.resource) for finding in findings if _restate_amount(finding)}
     if "s" in units:
-        caption += " `h of all` is the time in hours, summed over all ranks."
+        caption += " `h of all` is that time in hours for all ranks, since all wait for the start."
     if units - {"s"}:
         caption += " `a rank` marks an amount per rank."
     head = ("who", "phase", "resource", *_GROWTH_HEADINGS, *numbers)

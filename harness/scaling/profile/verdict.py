@@ -184,9 +184,9 @@ def describe_skipping(result: ProfileResult) -> list[Statement]:
     run = max(runs, key=lambda run: run.n)
     text = (
         f"With {run.n:,} ranks, only {pluralize(len(run.timed_ranks), 'rank')} executed "
-        f"{join_words(run.skipped)}, and the others were charged that time. In smaller jobs, "
-        "skipping this code changed no message. A cost or a failure that only another rank has "
-        "there was not seen."
+        f"{join_words(run.skipped)}, and the others that reached it were charged that time. In "
+        "smaller jobs, skipping this code changed no message. A cost or a failure that only "
+        "another rank has there was not seen."
     )
     return [Statement("skipped", text)]
 

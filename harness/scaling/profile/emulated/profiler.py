@@ -90,6 +90,7 @@ from emucoll.harness.scaling.profile.verdict import (
 from emucoll.harness.scaling.profile.wording import has_warning
 from emucoll.harness.scaling.project.assemble import list_inputs
 from emucoll.harness.scaling.project.uncertainty import with_values
+from emucoll.harness.spec.options.run import DEFAULTS
 from emucoll.harness.spec.plan_file import content_of
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
@@ -147,6 +148,10 @@ class EmulatedProfiler(Profiler):
         options = ["--world", "virtual", "--cluster", self.spec.cluster]
         if self.spec.groups is not None:
             options += ["--groups", str(self.spec.groups)]
+        # A profile's simulations have no deadline, and its total may be three times too low.
+        needed_s = 3 * (self.result.total_at_target_s or 0.0)
+        if needed_s > DEFAULTS.deadline_s:
+            options += ["--deadline", f"{math.ceil(needed_s / 3600)}h"]
         return [*options, "--charge-cpu"] if self.spec.workload.supports("charge_cpu") else options
 
     def describe_runs(self) -> list[Statement]:

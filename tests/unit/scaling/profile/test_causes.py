@@ -6,9 +6,11 @@ import pytest
 
 from emucoll import api
 from emucoll.errors import ErrorCode
+from emucoll.harness.report.text import render_summary
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.run import follow_causes
+from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -253,6 +255,16 @@ def test_one_growing_request_of_a_formation_is_not_taken_for_many() -> None:
     assert "store.wait(" in source_at(verdict.location)
     assert "more keys" in verdict.cause and "4 KiB" in verdict.cause
     assert "multi_get" not in verdict.known_fix
+
+
+@pytest.mark.ci
+def test_the_command_for_a_slow_target_outlasts_the_default_deadline() -> None:
+    """12,288 hosts send 12,288 keys each, which the store parses about 36 times in 120 ns. That
+    takes 11 minutes, and `run` would give up after 10.
+    """
+    code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
+    summary = render_summary(build_report(small_profile(max_size=128, **code)))
+    assert "--deadline 1h" in summary
 
 
 @full
