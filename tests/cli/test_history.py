@@ -59,6 +59,7 @@ def test_history_follows_a_metric_over_commits(
     assert "damaged" in emucoll("history", "--json").warnings
 
 
+@pytest.mark.ci
 def test_sweeps_are_listed_first_and_not_kept(
     emucoll: Commands, state: Path, tmp_path: Path
 ) -> None:

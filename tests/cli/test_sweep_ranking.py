@@ -220,6 +220,7 @@ def test_record_sizes_do_not_compete(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.ci
 def test_a_single_combination_is_projected_only_on_request(tmp_path: Path) -> None:
     command = "sweep", "-np", 4, *SMALL, "--resume"
     verdict = verdict_of(in_process(*command, cwd=tmp_path))

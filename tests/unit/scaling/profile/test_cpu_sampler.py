@@ -80,9 +80,11 @@ def lines_with_samples(file: Path, ranks: int, items: int, repeats: int) -> set[
     ("source", "ranks", "items", "repeats"),
     [
         pytest.param(BEFORE_A_CALL, 1, 10_000, 4000, id="quick"),
-        pytest.param(BEFORE_A_CALL, 1, 2_000_000, 20, id="longer-than-a-sample"),
-        pytest.param(BEFORE_A_WAIT, 10, 1_000_000, 4, id="before-a-wait"),
-        pytest.param(WITHOUT_A_LOOP, 40, 1_000_000, 1, id="without-a-loop"),
+        pytest.param(
+            BEFORE_A_CALL, 1, 2_000_000, 20, id="longer-than-a-sample", marks=pytest.mark.ci
+        ),
+        pytest.param(BEFORE_A_WAIT, 10, 1_000_000, 4, id="before-a-wait", marks=pytest.mark.ci),
+        pytest.param(WITHOUT_A_LOOP, 40, 1_000_000, 1, id="without-a-loop", marks=pytest.mark.ci),
         pytest.param(TWO_SLOW_CALLS, 20, 500_000, 1, id="two-calls", marks=pytest.mark.ci),
         pytest.param(SLOW_IN_ONE_RANK, 100, 500_000, 1, id="one-rank", marks=pytest.mark.ci),
     ],

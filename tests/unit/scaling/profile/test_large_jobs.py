@@ -118,6 +118,7 @@ def test_a_finished_run_of_an_allgather_keeps_its_computation() -> None:
     assert widest.is_bottleneck
 
 
+@pytest.mark.ci
 def test_a_verdict_says_that_it_has_timed_only_small_jobs() -> None:
     assert "was timed with at most 32 ranks" in summary_of(
         small_profile(program=f"{PLANTED}:healthy")
@@ -207,6 +208,7 @@ def test_a_profile_by_phases_names_the_sampled_line_and_its_limit(tmp_path: Path
     assert "rank.svg" in summary_of(result)
 
 
+@pytest.mark.ci
 def test_ranks_that_compute_at_the_same_time_do_not_share_the_slowest_ones_time() -> None:
     experiments = experiments_of(98304, formation=f"{PLANTED}:BeforeForming", allgather="none")
     baseline = simulate_baseline(experiments, 32)
