@@ -111,9 +111,10 @@ def hoards_above(store: Any, rank: int, world_size: int) -> None:
 
 
 def hoards_for_each_peer(store: Any, rank: int, world_size: int) -> None:
+    """A message needs the table. Otherwise ranks would skip it where page faults are slow."""
     table = b"x" * 2048 * world_size
     store.barrier("all", world_size)
-    assert table
+    store.set(f"size/{rank}", str(len(table)))
 
 
 def hides_lack_of_memory(store: Any, rank: int, world_size: int) -> None:
