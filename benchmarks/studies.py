@@ -33,7 +33,7 @@ from tests.agreement.advice import check_advice
 from tests.cli import test_gallery
 from tests.interop import test_growth_laws, test_library_check, test_real_lab, test_real_nccl_lab
 from tests.interop.fetch import fetch_extrap, fetch_torch
-from tests.planted import designs
+from tests.planted import designs, slow_changes
 from tests.planted.draws import drawn
 from tests.real_nccl import debian_nccl
 from tests.scale import (
@@ -185,6 +185,11 @@ ALL_STUDIES = {
     "harmless-changes": Study(
         [f"{name} {repeat}" for repeat in range(10) for name in test_check.HARMLESS],
         _harmless_change,
+    ),
+    "slow-changes": Study(
+        range(1000, 1040),
+        slow_changes.measure,
+        {"false pass": (0.0, 0.0), "harmless fails": (0.0, 0.05)},
     ),
     "unchanged-library": Study(range(20), _unchanged_library),
     "diagnose-scripted": Study(
