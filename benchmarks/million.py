@@ -8,11 +8,11 @@ from emucoll.harness.report.terminal import text_lines
 from emucoll.harness.runtime.launch.placement import Distribution, distribute
 from emucoll.harness.runtime.launch.probe import read_software
 from emucoll.harness.runtime.launch.report import distribution_table
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.rpc.host_messages import HostFacts
 from emucoll.harness.runtime.tcp.layout import resource_demand
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.machine import Machine
 
 USUAL_PORTS, ALL_PORTS = (32768, 60999), (1024, 65535)
 

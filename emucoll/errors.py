@@ -15,6 +15,11 @@ a name that is only a little too long is still shown.
 """
 _LONG_LINE = re.compile(r".{2001,}")
 """Matches a line that would fill more than a terminal of 80 by 25 characters."""
+SHARE_TABLES = (
+    "If every rank builds the same table there, build it in a function with `@functools.cache`. "
+    "The simulated ranks then share it, which lets the large job run."
+)
+"""The advice for code that is too slow or too large for all ranks of a simulation together."""
 
 
 class ErrorCode(StrEnum):
@@ -82,6 +87,7 @@ class ErrorCode(StrEnum):
     NO_EVIDENCE = "no-evidence"
     NO_BOTTLENECK = "no-bottleneck"
     UNTIL_NOT_REACHED = "until-not-reached"
+    OVER_LIMIT = "over-limit"
     UNDECIDED = "undecided"
 
 
@@ -229,6 +235,32 @@ class Undecided(EmucollError):
     """There is not enough information to answer the question; the message says what is missing."""
 
     error_code = ErrorCode.UNDECIDED
+
+
+class OverLimit(Undecided):
+    """The user's code has needed more of this machine than emucoll gives it."""
+
+    error_code = ErrorCode.OVER_LIMIT
+    CPU, MEMORY, TURN = "cpu", "memory", "turn"
+    """The limits: on the time and the memory of all ranks, and on one rank's time between calls."""
+
+    def __init__(self, need: str, line: str, limit: str) -> None:
+        """`need` is written to follow "it". `line` is `file:line`, or empty if it is not known."""
+        super().__init__(need, line, limit)
+        self.need, self.line, self.limit = need, line, limit
+
+    @property
+    def advice(self) -> str:
+        """How to stay within the limit."""
+        advice = [f"Look at {self.line}.", SHARE_TABLES] if self.line else ["Use fewer ranks."]
+        if self.limit == self.MEMORY:
+            advice.append("EMUCOLL_MEMORY_GIB raises the limit.")
+        return " ".join(advice)
+
+    def __str__(self) -> str:
+        """Return what has happened."""
+        where = f" at {self.line}" if self.line else ""
+        return f"emucoll stopped your code{where}, because it {self.need}"
 
 
 class HarnessError(EmucollError):

@@ -19,10 +19,11 @@ from typing import Any, NamedTuple, get_args
 from emucoll import torch_checkout
 from emucoll.collectives import ALL_ALLGATHERS, AnyAllGather, CoroutineAllGather
 from emucoll.collectives.schedule import Schedule
-from emucoll.errors import ErrorCode, UsageError
+from emucoll.errors import ErrorCode, OverLimit, UsageError
 from emucoll.faulttolerance.views import POLICIES, Policy
 from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation
+from emucoll.guard import guarded
 from emucoll.plans import PLANS
 from emucoll.plans.local import LocalWork
 from emucoll.plans.nccl import MULTIROOT, with_several_roots
@@ -206,6 +207,7 @@ def find_program(path: str) -> Program:
         copied=first_import.modules_to_copy(),
         copied_because=first_import.first_question,
         copied_with_faults=first_import.modules_to_copy_with_faults(own_modules),
+        copyable=first_import.copyable_modules(own_modules),
     )
     return Program.of(path, function, modules)
 
@@ -342,8 +344,10 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
         )
     torch_checkout.install()
     try:
-        with redirect_stdout(sys.stderr):  # stdout is for results
+        with redirect_stdout(sys.stderr), guarded():  # stdout is for results
             return importlib.import_module(module_name)
+    except OverLimit:
+        raise
     except ModuleNotFoundError as error:
         # The user's module may exist, and itself import a module that is missing.
         if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):

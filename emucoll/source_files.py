@@ -113,6 +113,11 @@ def is_own_file(file: str) -> bool:
     return is_users_file(file) and not file.startswith("<") and installed_path(file) is None
 
 
+def name_line(line: tuple[str, int]) -> str:
+    """Return `FILE:LINE`, with the file relative to the working folder if it lies there."""
+    return f"{line[0].removeprefix(os.getcwd() + os.sep)}:{line[1]}"
+
+
 def loaded_files(names: Iterable[str]) -> dict[str, str]:
     """Return the files of those of these modules that this process has imported, by name."""
     files = {name: _loaded_globals(name).get("__file__") for name in names}

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from time import process_time
 from types import FrameType
 
-_CHECKS = 5
+CHECKS = 5
 """The number of consecutive checks that must see no progress. Counting checks, instead of reading a
 clock, keeps a process that was suspended for a while from looking stuck.
 """
@@ -39,14 +39,14 @@ def interrupt_when_stuck(
 
     def watch() -> None:
         nonlocal stuck_at
-        interval_s, last, cpu_s, unchanged = limit_s / _CHECKS, progress(), process_time(), 0.0
+        interval_s, last, cpu_s, unchanged = limit_s / CHECKS, progress(), process_time(), 0.0
         while not ended.wait(interval_s):
             before, last = last, progress()
             cpu_before_s, cpu_s = cpu_s, process_time()
             cpu_share = min(1.0, (cpu_s - cpu_before_s) / interval_s)
             weight = cpu_share if cpu_share > _MIN_CPU_SHARE else 1.0
             unchanged = unchanged + weight if last == before else 0.0
-            if unchanged > _CHECKS - 0.5:
+            if unchanged > CHECKS - 0.5:
                 stuck_at = last
                 # A signal also ends a blocking call, such as time.sleep. SIGALRM has other users.
                 signal.pthread_kill(main_thread, signal.SIGVTALRM)

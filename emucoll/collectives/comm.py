@@ -7,7 +7,7 @@ This module checks each call. Subclasses deliver the messages: the dry run
 import operator
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from types import CodeType
 from typing import Any, TypeAlias
 
@@ -202,10 +202,21 @@ def line_of(site: CallSite) -> SourceLine:
     return code.co_filename, next(lines, None) or code.co_firstlineno
 
 
+class _SharedTuple(tuple[Any, ...]):
+    """A tuple that knows its hash, so that `functools.cache` finds a table of the hosts at once."""
+
+    @cached_property
+    def _hash(self) -> int:
+        return tuple.__hash__(self)
+
+    def __hash__(self) -> int:
+        return self._hash
+
+
 @lru_cache(maxsize=4)  # all ranks share the tuples
 def _layout(
     nranks: int, ranks_per_host: RanksPerHost
 ) -> tuple[HostMap, tuple[range, ...], tuple[int, ...]]:
     host_map = HostMap(nranks, ranks_per_host)
-    hosts = tuple(map(host_map.ranks_of, range(host_map.count)))
-    return host_map, hosts, tuple(host.start for host in hosts)
+    hosts = _SharedTuple(map(host_map.ranks_of, range(host_map.count)))
+    return host_map, hosts, _SharedTuple(host.start for host in hosts)

@@ -13,7 +13,7 @@ from emucoll.collectives.comm import AllGatherFunction
 from emucoll.collectives.dry_run import MAX_MESSAGES, DryRun, too_many_messages
 from emucoll.collectives.schedule import Traffic
 from emucoll.collectives.script import Script
-from emucoll.errors import AlgorithmError, UsageError
+from emucoll.errors import AlgorithmError, OverLimit, UsageError
 from emucoll.hosts import RanksPerHost, host_sizes
 
 _MIN_RANKS_TO_ESTIMATE = 4096
@@ -55,7 +55,7 @@ class CoroutineAllGather:
         return cls(function, name)
 
     def script(self, n: int) -> Script:
-        """Return the messages of `n` ranks. Raises AlgorithmError and TooManyMessages."""
+        """Return the messages of `n` ranks. Raises AlgorithmError, OverLimit, TooManyMessages."""
         return _script(self, n)
 
     def estimate_messages(self, n: int) -> float:
@@ -99,5 +99,9 @@ def _count_messages(allgather: CoroutineAllGather, n: int) -> int:
     try:
         script = _dry_run(allgather, n)
     except AlgorithmError:  # the function need not be right for sizes that were not requested
+        return 0
+    except OverLimit as error:
+        if error.limit != OverLimit.TURN:  # the large job would need even more
+            raise
         return 0
     return max(len(script.senders), len(script.bounds) // 4)

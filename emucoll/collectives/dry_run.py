@@ -8,7 +8,6 @@ that is sent too early or never arrives, a deadlock, a message that is never rec
 import gc
 import inspect
 import linecache
-import os
 import sys
 import traceback
 import warnings
@@ -29,9 +28,11 @@ from emucoll.collectives.comm import (
     line_of,
 )
 from emucoll.collectives.script import Script
-from emucoll.errors import AlgorithmError, TooManyMessages
+from emucoll.errors import AlgorithmError, OverLimit, TooManyMessages
+from emucoll.guard import guarded, stop_if_out_of_memory
 from emucoll.hosts import RanksPerHost
-from emucoll.watchdog import Stuck, interrupt_when_stuck
+from emucoll.source_files import name_line
+from emucoll.watchdog import CHECKS, Stuck, interrupt_when_stuck
 
 MAX_MESSAGES = 10_000_000
 """The most messages of all ranks together, which take some minutes. They may have twice as many
@@ -41,6 +42,10 @@ MAX_SENDS_BASE, MAX_SENDS_PER_RANK = 10_000, 16
 """One of n ranks that has sent 10,000 + 16 n messages is taken to be in an endless loop."""
 STUCK_S = 5.0
 """The seconds for which a rank may run without sending, receiving or returning."""
+_SPARE_S_PER_RANK = 0.0005
+"""By so much for each rank, all turns together may exceed that. It is 49 s for 98,304 ranks, which
+lets the first rank build a table for all, but soon stops a job in which each builds its own.
+"""
 _allowed_turn_s = ContextVar("allowed turn", default=0.0)
 _MAX_NEW_BOUNDS = 1 << 12
 _MAX_RANKS_SHOWN = 6
@@ -167,7 +172,7 @@ class DryRun:
 
     def run(self) -> Script:
         """Run all ranks to their end, and return the message list. Raises AlgorithmError for a
-        mistake, and TooManyMessages.
+        mistake, OverLimit, and TooManyMessages.
         """
         was_collecting = gc.isenabled()
         gc.disable()  # the collector would scan all ranks' objects again and again
@@ -179,6 +184,7 @@ class DryRun:
             with (
                 warnings.catch_warnings(record=True) as self._warnings,
                 redirect_stdout(sys.stderr),
+                guarded(),
             ):
                 warnings.filterwarnings("always", message=".*was never awaited")
                 self._run_ranks()
@@ -197,8 +203,18 @@ class DryRun:
     def _run_ranks(self) -> None:
         """Resume ranks until none can go on."""
         ready, order, stuck_s = self.ready, self.new_order, _stuck_s()
-        # A send changes the first number, a receive the second, and a switch of ranks the third.
-        with interrupt_when_stuck(lambda: (self.sent, len(order), len(ready)), stuck_s):
+        spare_s = _SPARE_S_PER_RANK * self.nranks
+
+        def progress() -> object:
+            # A send changes the first number, a receive the second, and another rank the third.
+            return self.sent, len(order), len(ready)
+
+        def make_error() -> Stuck | None:
+            nonlocal spare_s
+            spare_s -= stuck_s / CHECKS  # the watchdog asks again at each of its checks
+            return Stuck() if spare_s < 0 else None
+
+        with interrupt_when_stuck(progress, stuck_s, make_error):
             while ready:
                 self._resume(ready.popleft())
                 if len(self.new_bounds) > _MAX_NEW_BOUNDS or self.sent > MAX_MESSAGES:
@@ -232,11 +248,15 @@ class DryRun:
         except CommMisuse as error:
             raise self._mistake(rank, error.text, error.line) from None
         except Stuck as error:
-            text = f"has run for {_stuck_s():g} s without sending, receiving or returning"
-            raise self._mistake(rank, text, self._raising_line(error)) from None
+            need = (
+                f"has run for more than {_stuck_s():g} s in rank {rank} of {self.nranks:,} without "
+                "sending, receiving or returning"
+            )
+            raise OverLimit(need, name_line(self._raising_line(error)), OverLimit.TURN) from None
         except _ForeignAwait as error:
             raise self._mistake(rank, str(error), self._raising_line(error)) from None
         except (Exception, SystemExit) as error:
+            stop_if_out_of_memory(error)
             # The dry run has no event loop, so this is how calls such as `asyncio.sleep` fail.
             if isinstance(error, RuntimeError) and "event loop" in str(error):
                 raise self._mistake(rank, _USES_ASYNCIO, self._raising_line(error)) from None
@@ -353,11 +373,6 @@ def _traceback(error: BaseException) -> str:
     frames = traceback.format_list(_frames_of_algorithm(error))
     lines = ["Traceback (most recent call last):\n", *frames]
     return "".join(lines + traceback.format_exception_only(error)).rstrip()
-
-
-def name_line(line: SourceLine) -> str:
-    """Return `FILE:LINE`, with the file relative to the working folder if it lies there."""
-    return f"{line[0].removeprefix(os.getcwd() + os.sep)}:{line[1]}"
 
 
 def _quote(line: SourceLine) -> str:

@@ -95,6 +95,13 @@ class FirstImport:
         packages = {name.partition(".")[0] for name in own_modules} | {self._package}
         if len({root_of(package) for package in packages}) == 1:
             return self.modules_to_copy()
+        return self.copyable_modules(own_modules)
+
+    def copyable_modules(self, own_modules: Iterable[str]) -> dict[str, ModuleType]:
+        """Return all of the user's modules. One that was imported before the program may have been
+        configured since, so it is left out.
+        """
+        packages = {name.partition(".")[0] for name in own_modules} | {self._package}
         return self._modules_beside(packages | self._askers)
 
     def _modules_beside(self, packages: set[str]) -> dict[str, ModuleType]:

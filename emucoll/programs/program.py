@@ -28,6 +28,8 @@ class ProgramModules:
     """The `file:line` that has made these copies necessary."""
     copied_with_faults: Mapping[str, ModuleType] = field(default_factory=dict)
     """Those that each process imports for itself in a small job with faults."""
+    copyable: Mapping[str, ModuleType] = field(default_factory=dict)
+    """Those that each rank could import for itself."""
 
 
 @dataclass(frozen=True)

@@ -34,8 +34,12 @@ from emucoll.source_files import is_users_file
 class ProgramRun:
     """One run of a program. Until it is closed, this process is patched for its ranks."""
 
-    def __init__(self, program: Program, shared: Shared, seed: int) -> None:
-        """`seed` seeds the module `random` in virtual time, so that the run replays."""
+    def __init__(
+        self, program: Program, shared: Shared, seed: int, copies_modules: bool = False
+    ) -> None:
+        """`seed` seeds the module `random` in virtual time, so that the run replays. With
+        `copies_modules`, each rank imports all of the user's modules for itself.
+        """
         self.program, self.shared = program, shared
         self.exits: dict[str, int] = {}
         """The number of ranks that have exited with status 0 instead of returning, by line."""
@@ -45,7 +49,7 @@ class ProgramRun:
             self._patches.callback(random.setstate, random.getstate())
             random.seed(seed)
             divert_stdout(self._patches)
-        self._copy_modules(program.modules.copied)
+        self._copy_modules(program.modules.copyable if copies_modules else program.modules.copied)
         self.returned: dict[int, object] = {}
         """What each rank has returned. It is kept only in runs with faults or an invariant."""
         self._processes: dict[int, EmulatedProcess] = {}

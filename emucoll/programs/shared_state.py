@@ -5,6 +5,7 @@ they would connect the ranks, and survive a restart.
 """
 
 import functools
+import gc
 import itertools
 import sys
 from collections import deque
@@ -37,12 +38,22 @@ class SharedGlobals:
         return [name for name in now if now[name] != self._before.get(name)]
 
     def _fingerprints(self) -> dict[str, object]:
-        fingerprints = {}
+        fingerprints: dict[str, object] = {}
         for index, (module_name, module) in enumerate(self._modules.items()):
             prefix = f"{module_name}." if index else ""
             for name, value in list(namespace(module).items()):
                 if not name.startswith("__") and not issubclass(type(value), ModuleType):
-                    fingerprints[prefix + name] = self._fingerprint(value, _MAX_DEPTH)
+                    fingerprints |= self._by_variable(prefix + name, value)
+        return fingerprints
+
+    def _by_variable(self, name: str, value: Any) -> dict[str, object]:
+        """Each attribute of one of the user's classes counts as a variable of its own."""
+        if not (issubclass(type(value), type) and value.__module__ in self._modules):
+            return {name: self._fingerprint(value, _MAX_DEPTH)}
+        fingerprints: dict[str, object] = {name: id(value)}
+        for attribute, field in list(vars(value).items()):
+            if not attribute.startswith("__"):
+                fingerprints[f"{name}.{attribute}"] = self._fingerprint(field, _MAX_DEPTH - 1)
         return fingerprints
 
     def _fingerprint(self, value: Any, depth: int) -> object:
@@ -70,7 +81,10 @@ class SharedGlobals:
         if issubclass(kind, list | tuple | set | deque):
             return value
         if kind is FunctionType and value.__module__ in self._modules:
-            return [*(value.__defaults__ or ()), *vars(value).values()]
+            defaults = *(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()
+            return [*defaults, *vars(value).values(), *gc.get_referents(*value.__closure__ or ())]
+        if kind in (staticmethod, classmethod):
+            return [value.__func__]
         owner = value if issubclass(kind, type) else kind
         if kind is not SimpleNamespace and owner.__module__ not in self._modules:
             return None

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from emucoll.errors import AlgorithmError, EmucollError, ErrorCode, shorten_long_values
+from emucoll.errors import AlgorithmError, EmucollError, ErrorCode, OverLimit, shorten_long_values
 from emucoll.harness.exit_codes import INTERRUPTED, UNDECIDED, USAGE, exit_code_for_error
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning
@@ -26,6 +26,12 @@ def error_from_exception(error: EmucollError) -> RunError:
             rank=error.rank,
             peer=error.peer,
         )
+    if isinstance(error, OverLimit):
+        cause = (
+            "This is a limit of emucoll, which runs many ranks in one process. Unless the code "
+            "goes on without end, it may well work on a cluster."
+        )
+        return RunError(code=error.error_code, what=str(error), cause=cause, next=error.advice)
     first_line, _, evidence = str(error).partition("\n")
     if first_line.endswith(":") and evidence.startswith("- "):
         return RunError(code=error.error_code, what=str(error))
@@ -72,8 +78,15 @@ def failure_from_exception(error: EmucollError, spec: Spec | None = None) -> Run
     return msgspec.structs.replace(failed, error=error_from_exception(error))
 
 
+def is_over_limit(result: RunResult) -> bool:
+    """Return whether the guard has stopped the user's code, for its time or its memory."""
+    return result.error is not None and result.error.code == ErrorCode.OVER_LIMIT
+
+
 def has_met_limit(result: RunResult) -> bool:
     """Return whether a limit of emucoll has ended a run of code that may well be correct."""
+    if is_over_limit(result):
+        return True
     # A run that was refused before it began has no kind.
     if result.error is None or result.spec is None or result.kind is None:
         return False

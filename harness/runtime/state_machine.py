@@ -167,6 +167,14 @@ class UsageMistake:
 
 
 @dataclass(frozen=True, slots=True)
+class WorkerOverLimit:
+    """The user's code has needed too much of this machine. Its worker is lost as a consequence."""
+
+    weight: ClassVar = BlameWeight.USAGE
+    error: RunError
+
+
+@dataclass(frozen=True, slots=True)
 class DeadlineMissed:
     """The run was not finished when its deadline passed."""
 
@@ -208,7 +216,13 @@ class Interruption:
 
 
 Failure: TypeAlias = (
-    RankFailure | HarnessFailure | ProcessLoss | HostLoss | UsageMistake | Rejection
+    RankFailure
+    | HarnessFailure
+    | ProcessLoss
+    | HostLoss
+    | UsageMistake
+    | Rejection
+    | WorkerOverLimit
 )
 """The troubles that the controller reports as events."""
 Trouble: TypeAlias = Failure | DeadlineMissed | Standstill | LimitReached | Interruption
@@ -270,6 +284,7 @@ class RunStateMachine:
                 | HostLoss()
                 | UsageMistake()
                 | Rejection()
+                | WorkerOverLimit()
             ):
                 return self._on_failure(event)
             case TimeUp():  # the wait for further failures, or for the workers' reports, is over

@@ -6,23 +6,22 @@ statement before or around each statement of interest.
 
 import ast
 import builtins
-import gc
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import CodeType, FunctionType
+from types import CodeType
 from typing import TypeAlias
 
 from emucoll.harness.runtime.statements import Module
 from emucoll.source_files import is_own_file
 
 _EXECUTED, _GUARD = "__emucoll_executed__", "__emucoll_guard__"
-Position: TypeAlias = tuple[int, int]
-"""The line and the column at which a statement begins."""
+Position: TypeAlias = tuple[str, int, int]
+"""The file, the line and the column at which a statement begins."""
 
 
 class _Marker(ast.NodeTransformer):
-    def __init__(self, file: str, chosen: set[ast.stmt], guarded: Mapping[Position, int]) -> None:
+    def __init__(self, file: str, chosen: set[ast.stmt], guarded: Collection[Position]) -> None:
         self._file, self._chosen, self._guarded = file, chosen, guarded
 
     def visit(self, node: ast.AST) -> ast.AST | list[ast.stmt]:
@@ -34,9 +33,10 @@ class _Marker(ast.NodeTransformer):
         statements = [node]
         if node in self._chosen:
             statements.insert(0, _parse_at(f"{_EXECUTED}.add({(self._file, node.lineno)!r})", node))
-        if (number := self._guarded.get((node.lineno, node.col_offset))) is None:
+        place = node.lineno, node.col_offset
+        if (self._file, *place) not in self._guarded:
             return statements
-        guard = _parse_at(f"if {_GUARD}.enter({number}):\n with {_GUARD}: pass", node)
+        guard = _parse_at(f"if {_GUARD}.enter{place}:\n with {_GUARD}: pass", node)
         assert isinstance(guard, ast.If) and isinstance(guard.body[0], ast.With)
         guard.body[0].body = statements
         return guard
@@ -49,9 +49,12 @@ def _parse_at(source: str, place: ast.stmt) -> ast.stmt:
     return statement
 
 
-def mark_at_import(choose: Callable[[Module], Iterable[ast.stmt]]) -> set[tuple[str, int]]:
+def mark_at_import(
+    choose: Callable[[Module], Iterable[ast.stmt]], guarded: Collection[Position] = ()
+) -> set[tuple[str, int]]:
     """Change how this process imports the user's own modules. The returned set gets the file and
-    the line of each statement that runs, among those that `choose` returns.
+    the line of each statement that runs, among those that `choose` returns. For `guarded`, see
+    `set_guard`.
     """
     executed: set[tuple[str, int]] = set()
     setattr(builtins, _EXECUTED, executed)
@@ -62,41 +65,18 @@ def mark_at_import(choose: Callable[[Module], Iterable[ast.stmt]]) -> set[tuple[
         if not is_own_file(file):
             return get_code(loader, name)
         module = Module(Path(file))
-        if not (chosen := set(choose(module))):
+        chosen = set(choose(module))
+        if not chosen and all(position[0] != file for position in guarded):
             return get_code(loader, name)
-        _Marker(file, chosen, guarded={}).visit(module.tree)
+        _Marker(file, chosen, guarded).visit(module.tree)
         return loader.source_to_code(module.tree, file)  # where a check adds its own marks
 
     SourceFileLoader.get_code = get_marked_code  # type: ignore[assignment, method-assign]
     return executed
 
 
-def guard_statements(
-    file: str,
-    numbers: Mapping[Position, int],
-    guard: object,
-    choose: Callable[[Module], Iterable[ast.stmt]],
-) -> None:
-    """Change the functions of a file that is imported already, while none of them is running. Each
-    statement of `numbers` then runs only if `guard.enter(number)` is true, and does so within
-    `with guard`. `choose` is what `mark_at_import` was given.
+def set_guard(guard: object) -> None:
+    """Let each guarded statement run only if `guard.enter(line, column)` is true, and then within
+    `with guard`.
     """
     setattr(builtins, _GUARD, guard)
-    module = Module(Path(file))
-    _Marker(file, set(choose(module)), numbers).visit(module.tree)
-    changed = SourceFileLoader("", file).source_to_code(module.tree, file)
-    by_place = {(code.co_qualname, code.co_firstlineno): code for code in _functions_in(changed)}
-    for function in gc.get_objects():
-        if type(function) is FunctionType and function.__code__.co_filename == file:
-            old = function.__code__
-            new = by_place.get((old.co_qualname, old.co_firstlineno))
-            if new is not None and new.co_freevars == old.co_freevars:
-                function.__code__ = new
-
-
-def _functions_in(code: CodeType) -> Iterator[CodeType]:
-    """Yield the code of all functions within. Lambdas have no statements, and can share a line."""
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType) and inner.co_name != "<lambda>":
-            yield inner
-            yield from _functions_in(inner)

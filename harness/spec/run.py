@@ -154,6 +154,10 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """True if Python runs instead of the compiled driver, because that was not compiled yet and the
     run is too short to wait for it.
     """
+    unshared_globals: tuple[str, ...] = ()
+    """The globals that ranks had changed when a first run of the program failed. Each rank then
+    imports its own copy of your modules.
+    """
     serve: Literal["message-a-visit", "in-ring-order"] = "message-a-visit"
     """Whether a rank in lockstep takes one message when its worker visits it, or all that have
     come.

@@ -24,7 +24,7 @@ def series_key(spec: Spec) -> Spec:
     groups = () if spec.group_layout else spec.groups
     spec = msgspec.structs.replace(spec, groups=groups, nranks=0, handshake_s=0.0)
     return msgspec.structs.replace(
-        spec, out=None, leave=None, plan_revision=None, skips_engine=False
+        spec, out=None, leave=None, plan_revision=None, skips_engine=False, unshared_globals=()
     )
 
 

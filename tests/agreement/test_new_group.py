@@ -8,7 +8,6 @@ import pytest
 
 from emucoll.errors import PreflightRefused, UsageError
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.simulation.run import run, run_on_cluster
 from emucoll.harness.runtime.simulation.times import Task, make_setting
 from emucoll.harness.runtime.tcp.layout import lay_out_and_validate, resource_demand
@@ -17,6 +16,7 @@ from emucoll.harness.scaling.project.simulate import simulate
 from emucoll.harness.spec.options.grids import expand_options
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
+from emucoll.machine import read_machine
 from tests.agreement.commands import emucoll_run
 
 CLUSTER = "h100-roce-16k"

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import PreflightRefused
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.scaling.gallery.replay import check_memory, compare_with_published, gallery
 from emucoll.harness.scaling.gallery.report import story_table
 from emucoll.harness.scaling.gallery.scenarios import Timing
 from emucoll.harness.scaling.gallery.schema import GallerySpec, Point
 from emucoll.harness.scaling.gallery.stories import STORIES
+from emucoll.machine import Machine
 from tests.cli.command import CHECKOUT, Commands
 from tests.cli.in_process import in_process, refusal
 

@@ -11,9 +11,9 @@ import pytest
 from emucoll.errors import PreflightRefused, UsageError
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.runtime.external.libnccl import find_library
-from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.tcp import loopback
 from emucoll.harness.spec.run import Spec
+from emucoll.machine import read_machine
 from tests.cli.command import Commands
 from tests.cli.in_process import in_process
 

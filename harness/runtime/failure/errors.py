@@ -11,7 +11,7 @@ from typing import NamedTuple, assert_never
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
-from emucoll.harness.exit_codes import HARNESS, INTERRUPTED, USAGE, WRONG
+from emucoll.harness.exit_codes import HARNESS, INTERRUPTED, UNDECIDED, USAGE, WRONG
 from emucoll.harness.formatting import as_sentence, pluralize
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.results.schema import RunError, RunResult
@@ -30,7 +30,7 @@ from emucoll.harness.runtime.failure.injected_faults import (
     find_blamed_faults,
     injected_cause,
 )
-from emucoll.harness.runtime.failure.recovery import blame_faults
+from emucoll.harness.runtime.failure.recovery import blame_faults, blame_shared_globals
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.processes.children import FORK_SERVER_NAME, describe_exit
 from emucoll.harness.runtime.rpc.client import EXIT_CONTROLLER_LOST
@@ -46,6 +46,7 @@ from emucoll.harness.runtime.state_machine import (
     Rejection,
     Standstill,
     UsageMistake,
+    WorkerOverLimit,
 )
 from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.faults import Fault, RankCorrupt, RankRaise, ServerKill, WorkerKill
@@ -104,9 +105,11 @@ _FAILURE_KINDS = {
 def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
     """Return the error of a run that had trouble, and its exit code."""
     error, exit_code = _explain_trouble(spec, outcome)
-    if outcome.recovery is None:
+    if outcome.recovery is not None:
+        error, exit_code = blame_faults(error, exit_code, outcome.recovery)
+    if spec.inject:  # the fault is a likelier cause
         return error, exit_code
-    return blame_faults(error, exit_code, outcome.recovery)
+    return blame_shared_globals(error, exit_code, outcome.shared_globals)
 
 
 def _explain_trouble(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
@@ -125,6 +128,8 @@ def _explain_trouble(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
             return explain_hang(spec, outcome), HARNESS
         case LimitReached(error):
             return error, HARNESS
+        case WorkerOverLimit(error):
+            return error, UNDECIDED
         case Rejection(error, exit_code):
             return error, exit_code
         case ProcessLoss() as lost:

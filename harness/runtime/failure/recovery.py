@@ -129,14 +129,21 @@ def blame_faults(error: RunError, exit_code: int, recovery: Recovery) -> tuple[R
         what=f"after {', and then '.join(fault.what for fault in named)}, {error.what}",
         cause=" ".join(filter(None, [describe_struck(recovery.faults), error.cause])),
     )
-    if not recovery.shared_globals:
+    return blame_shared_globals(error, exit_code, recovery.shared_globals)
+
+
+def blame_shared_globals(error: RunError, exit_code: int, names: list[str]) -> tuple[RunError, int]:
+    """Leave a program's failure undecided if its ranks have changed these globals."""
+    if not names or error.code not in PROGRAMS_FAILURES:
         return error, exit_code
+    shared = join_words(names[:_MAX_GLOBALS_NAMED])
     undecided = replace(
         error,
         code=ErrorCode.UNDECIDED,
-        what="the program failed, but perhaps only because its ranks share globals",
+        what=f"the program failed, but perhaps only because its ranks share globals ({shared})",
         evidence="\n".join(filter(None, [as_sentence(error.what), error.evidence])),
-        cause=describe_shared_globals(recovery.shared_globals),
+        cause=describe_shared_globals(names),
         next=KEEP_STATE_LOCAL,
+        shared_globals=names,
     )
     return undecided, UNDECIDED

@@ -25,7 +25,6 @@ from emucoll.harness.exit_codes import HARNESS, OK, USAGE
 from emucoll.harness.reflow import fit_for
 from emucoll.harness.runtime.launch import probe
 from emucoll.harness.runtime.library.events import Event, decode_request
-from emucoll.harness.runtime.preflight.machine import listen_overflows, read_machine
 from emucoll.harness.runtime.processes.children import Launcher, Process
 from emucoll.harness.runtime.processes.event_loop import LOOP, raise_descriptor_limit
 from emucoll.harness.runtime.processes.forkserver import serve
@@ -34,6 +33,7 @@ from emucoll.harness.runtime.rpc import host_messages, messages
 from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.rpc.join_token import HEARTBEAT_S, HOST_PREFIX, LEASE_S, JoinToken
 from emucoll.loading import look_in
+from emucoll.machine import listen_overflows, read_machine
 from emucoll.memory_file import create_memory_file
 
 if TYPE_CHECKING:  # workers are forked from this process, and need none of it

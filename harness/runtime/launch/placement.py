@@ -15,11 +15,11 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.runtime.outcome import Placement
 from emucoll.harness.runtime.preflight.choose_layout import Layout, choose_layout
 from emucoll.harness.runtime.preflight.limits import WIDEN_PORT_RANGE, Limit, check_limits
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand, ResourceUsage, ceil_div
 from emucoll.harness.runtime.rpc.host_messages import HostFacts
 from emucoll.harness.runtime.tcp.layout import contiguous_ranges
 from emucoll.harness.spec.run import INT_MAX, MIN_START_WINDOW
+from emucoll.machine import Machine
 
 SPARE_PORTS = 100
 """The ports of an address that are left to other programs, and for uneven workers."""

@@ -7,8 +7,8 @@ from emucoll.harness.runtime.doctor_report import build_report, doctor_result
 from emucoll.harness.runtime.library.bootstrap.run import prepare as prepare_bootstrap
 from emucoll.harness.runtime.library.build import prepare
 from emucoll.harness.runtime.library.limits import check_limits, require_room
-from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.spec.run import Spec
+from emucoll.machine import read_machine
 
 
 def examine(spec: Spec) -> Report:

@@ -7,8 +7,8 @@ from emucoll.errors import PreflightRefused
 from emucoll.harness.formatting import format_size
 from emucoll.harness.results.schema import Limit
 from emucoll.harness.runtime.library.layout import lay_out
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.spec.run import Spec
+from emucoll.machine import Machine, free_memory, least_room
 
 # Measured with NCCL 2.22.3 and 2.29.7 at 16 channels, and rounded up.
 _PROCESS_BYTES = 16 << 20
@@ -43,25 +43,11 @@ def _need(spec: Spec, nranks: int, ranks_here: int) -> _Need:
     )
 
 
-def _free(*limits_and_use: tuple[int | None, int | None]) -> int | None:
-    """Return the least room that any of the known limits leaves."""
-    rooms = [limit - (used or 0) for limit, used in limits_and_use if limit is not None]
-    return min(rooms, default=None)
-
-
-def free_memory(machine: Machine) -> int | None:
-    """Return the bytes that new processes can use, if that is known."""
-    return _free(
-        (machine.memory_available_bytes, 0),
-        (machine.cgroup_memory_limit_bytes, machine.cgroup_memory_used_bytes),
-    )
-
-
 def check_limits(spec: Spec, machine: Machine, nranks: int, ranks_here: int) -> list[Limit]:
     """Compare a machine with what `ranks_here` real ranks of a job of `nranks` need."""
     need = _need(spec, nranks, ranks_here)
     memory = free_memory(machine)
-    threads = _free(
+    threads = least_room(
         (machine.nproc_soft, 0),
         (machine.pid_max, machine.threads_used),
         (machine.threads_max, machine.threads_used),

@@ -34,11 +34,11 @@ from emucoll.harness.runtime.library.layout import lay_out
 from emucoll.harness.runtime.library.limits import require_room
 from emucoll.harness.runtime.library.observation import Observation, Trouble
 from emucoll.harness.runtime.library.result import build_result, save_result
-from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.processes.helper import Helper
 from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.topology import Topology, host_topology
+from emucoll.machine import read_machine
 
 Watch: TypeAlias = Callable[[list[int]], AbstractContextManager[object]]
 """Given the process ids of the measured ranks, a context within which they initialize."""

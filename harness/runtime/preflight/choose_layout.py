@@ -18,9 +18,9 @@ from dataclasses import dataclass, replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.preflight.limits import Limit, check_limits
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand, ResourceUsage, ceil_div
 from emucoll.harness.spec.run import INT_MAX, MIN_START_WINDOW
+from emucoll.machine import Machine
 
 MAX_WORKERS_FOR_COORDINATOR = 64
 """Close to the limit of descriptors, ever more workers would be needed to free the last few."""

@@ -10,7 +10,7 @@ This module must not know limits: `limits` compares, and `choose_layout` chooses
 from dataclasses import dataclass
 from typing import Literal
 
-from emucoll.harness.runtime.preflight.machine import Machine
+from emucoll.machine import Machine
 
 Server = Literal["none", "builtin", "external"]
 """"builtin" is a process that this run starts on this machine, be it emucoll's own server or a real

@@ -8,34 +8,49 @@ modules are also looked for in FOLDER.
 
 import gc
 import json
+import math
 import os
 import pkgutil
 import sys
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from threading import Condition
-from typing import Any, TypeVar, get_type_hints
+from time import monotonic
+from typing import Any, NamedTuple, NoReturn, TypeVar, get_type_hints
 
 import msgspec
 import numpy as np
 
 from emucoll import compiling
-from emucoll.errors import AlgorithmError, EmucollError, HarnessError, UsageError
+from emucoll.errors import AlgorithmError, EmucollError, HarnessError, OverLimit, UsageError
+from emucoll.guard import MAX_CPU_S, guarded, over_cpu_limit, users_line
 from emucoll.harness.runtime.processes import skip_cleanup
 from emucoll.harness.runtime.processes.forked import ForkedProcess, can_fork
-from emucoll.harness.runtime.processes.helper import Helper, init_helper, send_to_parent
+from emucoll.harness.runtime.processes.guarded import (
+    ANSWER_CPU_S,
+    POLL_S,
+    GuardedChild,
+    ending_with_parent,
+    init_guarded_child,
+)
+from emucoll.harness.runtime.processes.helper import Helper, send_to_parent
 from emucoll.loading import look_in, own_search_path
 
-REQUEST_TIMEOUT_S = 3600.0
-"""The seconds after which a request fails. A simulation of 98,304 ranks takes one or two
-minutes.
-"""
+REQUEST_TIMEOUT_S = 2 * MAX_CPU_S
+"""The seconds after which a request fails, even if its process only waits."""
 _COMPILING = "compiling"
 """What a process sends before its reply, when it begins to wait for the compiler."""
 RequestT = TypeVar("RequestT")
 ResultT = TypeVar("ResultT")
+
+
+class Limits(NamedTuple):
+    """What one request may use. See `emucoll.guard.guarded`."""
+
+    max_cpu_s: float
+    max_bytes: float
 
 
 class ProcessPool(ExitStack):
@@ -45,8 +60,8 @@ class ProcessPool(ExitStack):
         """Use at most `processes` processes; by default one for each available core."""
         super().__init__()
         self.max_processes = len(os.sched_getaffinity(0)) if processes is None else processes
-        self._helpers: list[Helper] = []
-        self._helper_by_key: dict[Hashable, Helper] = {}
+        self._children: list[GuardedChild] = []
+        self._child_by_key: dict[Hashable, GuardedChild] = {}
 
     def map(
         self,
@@ -54,6 +69,8 @@ class ProcessPool(ExitStack):
         requests: Sequence[RequestT],
         on_result: Callable[[int, ResultT], None],
         cache_key: Callable[[RequestT], Hashable] = lambda request: None,
+        limits: Callable[[RequestT], Limits | None] = lambda request: None,
+        on_limit: Callable[[RequestT, OverLimit], ResultT] | None = None,
     ) -> list[ResultT]:
         """Return `function(request)` for each request, in order. The function must be defined at
         the top level of a module, and be the same in all calls on one pool.
@@ -62,36 +79,39 @@ class ProcessPool(ExitStack):
         with the same `cache_key`, unless it is None, go to one process, which may have kept a part
         of their work.
 
-        Raises UsageError or HarnessError if the function does, and HarnessError if a process is
-        lost or times out. Any exception, also one from `on_result`, kills all processes.
+        A request that exceeds its `limits`, or loses its process, has the result of `on_limit`. A
+        new process takes its place, so that the other requests lose nothing.
+
+        Raises UsageError or HarnessError if the function does, and without `on_limit` also
+        OverLimit, and HarnessError if a process is lost. Any exception, also one from `on_result`,
+        kills all processes.
         """
-        function_path = f"{function.__module__}:{function.__name__}"
-        while len(self._helpers) < min(self.max_processes, len(requests)):
-            # Each process runs `_serve`, and ends when the pool is closed.
-            arguments = function_path, os.getcwd(), *own_search_path()
-            fork = partial(ForkedProcess, partial(_serve, *arguments)) if can_fork() else None
-            helper = Helper(__name__, *arguments, fork=fork)
-            self._helpers.append(self.enter_context(helper))
-        idle, has_changed = list(self._helpers), Condition()
+        start = partial(_start_helper, f"{function.__module__}:{function.__name__}")
+        while len(self._children) < min(self.max_processes, len(requests)):
+            self._children.append(self.enter_context(GuardedChild(start)))
+        idle, has_changed, is_cancelled = list(self._children), Condition(), False
         result_type: type[ResultT] = get_type_hints(function)["return"]
 
-        def take_process(key: Hashable) -> Helper:
+        def take_process(key: Hashable) -> GuardedChild:
             with has_changed:
-                while not idle or self._helper_by_key.get(key, idle[0]) not in idle:
+                while not idle or self._child_by_key.get(key, idle[0]) not in idle:
                     has_changed.wait()
-                helper = idle[0] if key is None else self._helper_by_key.setdefault(key, idle[0])
-                idle.remove(helper)
-                return helper
+                child = idle[0] if key is None else self._child_by_key.setdefault(key, idle[0])
+                idle.remove(child)
+                return child
 
         def call_in_idle_process(request: RequestT) -> ResultT:
-            helper = take_process(cache_key(request))
+            child = take_process(cache_key(request))
             try:
-                helper.send(_to_json_value(request))
-                while (reply := helper.receive(REQUEST_TIMEOUT_S)) == _COMPILING:
-                    compiling.announce()
+                reply = _ask(child, request, limits(request), may_be_lost=on_limit is not None)
+            except OverLimit as error:
+                if on_limit is None or is_cancelled:
+                    raise
+                child.restart()
+                return on_limit(request, error)
             finally:
                 with has_changed:
-                    idle.append(helper)
+                    idle.append(child)
                     has_changed.notify_all()
             if "algorithm_error" in reply:
                 raise AlgorithmError(*reply["algorithm_error"])
@@ -101,17 +121,49 @@ class ProcessPool(ExitStack):
             return _from_json_value(reply["result"], result_type)
 
         # There is one thread for each process, to wait for its replies.
-        with ThreadPoolExecutor(len(self._helpers)) as threads:
+        with ThreadPoolExecutor(len(self._children)) as threads:
             try:
                 futures = [threads.submit(call_in_idle_process, request) for request in requests]
                 for count, future in enumerate(as_completed(futures), start=1):
                     on_result(count, future.result())
                 return [future.result() for future in futures]
             except BaseException:
+                is_cancelled = True
                 threads.shutdown(wait=False, cancel_futures=True)
-                for helper in self._helpers:
-                    helper.kill()  # so that no thread waits for it
+                for child in self._children:
+                    child.helper.kill()  # so that no thread waits for it
                 raise
+
+
+def _start_helper(function_path: str) -> Helper:
+    """Start a process that runs `_serve`, and ends when the pool is closed."""
+    arguments = function_path, os.getcwd(), *own_search_path()
+    fork = partial(ForkedProcess, partial(_serve, *arguments)) if can_fork() else None
+    return Helper(__name__, *arguments, fork=fork)
+
+
+def _ask(child: GuardedChild, request: object, limits: Limits | None, may_be_lost: bool) -> Any:
+    """Return a child's reply to a request. Raises OverLimit, and HarnessError."""
+    helper, max_cpu_s = child.helper, math.inf if limits is None else limits.max_cpu_s
+    until_cpu_s, until_s = child.cpu_s + max_cpu_s + ANSWER_CPU_S, monotonic() + REQUEST_TIMEOUT_S
+    try:
+        helper.send([_to_json_value(request), limits])
+        while True:
+            while not helper.has_output_within(POLL_S) and monotonic() < until_s:
+                if child.cpu_s > until_cpu_s:
+                    line = users_line((file, line) for file, line, _ in child.dump_stack())
+                    raise over_cpu_limit(max_cpu_s, line)
+            if (reply := helper.receive(max(0.0, until_s - monotonic()))) != _COMPILING:
+                break
+            compiling.announce()
+    except HarnessError as lost:
+        if not may_be_lost:
+            raise
+        need = f"lost its process ({str(lost).rpartition(': ')[2]})"
+        raise OverLimit(need, "", OverLimit.CPU) from None
+    if "over_limit" in reply:
+        raise OverLimit(*reply["over_limit"])
+    return reply
 
 
 def _to_json_value(value: object) -> Any:
@@ -133,7 +185,7 @@ def _serve(function_path: str, *folders: str) -> None:
     """Answer the requests on stdin with the function `module:name`, until stdin ends. The user's
     own modules are also looked for in `folders`.
     """
-    init_helper()
+    init_guarded_child()
     skip_cleanup.collect_garbage_rarely()
     skip_cleanup.keep_freed_memory()
     function = pkgutil.resolve_name(function_path)
@@ -141,10 +193,24 @@ def _serve(function_path: str, *folders: str) -> None:
     request_type, _result_type = get_type_hints(function).values()
     look_in(*folders)
     gc.freeze()  # collections skip what is imported so far
+    # The user's code has another stdout while it runs, and in a program `os` is emulated.
+    replies, exit_at_once = sys.stdout, os._exit
+
+    def report_and_exit(error: OverLimit) -> NoReturn:
+        print(json.dumps({"over_limit": error.args}), file=replies, flush=True)
+        exit_at_once(0)
+
     for line in sys.stdin:
+        request, limits = json.loads(line)
         try:
-            with compiling.notifying(lambda: send_to_parent(_COMPILING)):
-                result = function(_from_json_value(json.loads(line), request_type))
+            with (
+                compiling.notifying(lambda: send_to_parent(_COMPILING)),
+                ending_with_parent(),
+                nullcontext() if limits is None else guarded(limits[0], limits[1], report_and_exit),
+            ):
+                result = function(_from_json_value(request, request_type))
+        except OverLimit as error:
+            report_and_exit(error)
         except AlgorithmError as error:
             send_to_parent({"algorithm_error": error.args})
         except EmucollError as error:

@@ -43,11 +43,6 @@ def peak_rss_bytes() -> int:
     return _status_bytes("VmHWM")
 
 
-def peak_data_bytes() -> int:
-    """Return about the most that has counted towards this process's RLIMIT_DATA."""
-    return _status_bytes("VmPeak") - _status_bytes("VmSize") + _status_bytes("VmData")
-
-
 def rss_bytes() -> int:
     """Return the resident memory of this process, in bytes."""
     return _status_bytes("VmRSS")

@@ -49,7 +49,7 @@ class ProgramRanks(ProgramRun):
             ports=ports,
             intra_host_delay_s=spec.intra_host_delay_s,
         )
-        super().__init__(resolved.program, shared, spec.seed)
+        super().__init__(resolved.program, shared, spec.seed, bool(spec.unshared_globals))
         self._faults = faults
 
     def start(self, rank: Rank) -> Awaitable[None]:

@@ -4,7 +4,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from emucoll.harness.runtime.preflight.machine import Machine
+from emucoll.machine import Machine
 
 
 class ProbeHost(msgspec.Struct, frozen=True, kw_only=True, tag="survey"):

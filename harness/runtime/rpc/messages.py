@@ -22,7 +22,7 @@ from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.rpc.host_messages import HostMessage
 from emucoll.harness.spec.run import Spec
 
-PROTOCOL = 13
+PROTOCOL = 14
 """The version of the messages. It rises with every change that an older worker would not
 understand.
 """
@@ -55,6 +55,14 @@ class Broken(Message, frozen=True, kw_only=True, tag="broken"):
     what: str
 
 
+class LimitExceeded(Message, frozen=True, kw_only=True, tag="limit-exceeded"):
+    """The guard has stopped a worker. These are the arguments of its OverLimit."""
+
+    need: str
+    line: str
+    limit: str
+
+
 class RankFailed(Message, frozen=True, kw_only=True, tag="rank-failed"):
     """A rank ended with an exception. `kind` is "raised", "closed" (a peer or server closed the
     connection), "silent" (a peer did not answer in time), "protocol" (a peer sent something
@@ -68,6 +76,12 @@ class RankFailed(Message, frozen=True, kw_only=True, tag="rank-failed"):
     what: str
     traceback: list[str] = []
     """The frames of the user's own code, as Python prints them."""
+
+
+class SharedGlobals(Message, frozen=True, kw_only=True, tag="shared-globals"):
+    """The ranks of a worker have changed these globals, and their program has failed or hangs."""
+
+    names: list[str]
 
 
 class Printed(Message, frozen=True, kw_only=True, tag="printed"):

@@ -48,8 +48,6 @@ from emucoll.harness.runtime.layer.workspace import (
     private_files,
     shorten,
 )
-from emucoll.harness.runtime.library.limits import free_memory
-from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
 from emucoll.harness.runtime.script.coordinator import Coordinator
 from emucoll.harness.runtime.script.failure import (
@@ -71,6 +69,7 @@ from emucoll.harness.runtime.script.written_files import WrittenFiles
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.script import installed_torch, parse_until, script_file
+from emucoll.machine import free_memory, read_machine
 
 _USABLE_SHARE_OF_MEMORY = 0.85
 _MAX_NUMBERS = 16

@@ -21,6 +21,7 @@ import msgspec
 import numpy as np
 
 from emucoll.errors import Deadlock, UsageError
+from emucoll.guard import MAX_CPU_S, guarded, has_stopped, stop_if_out_of_memory
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.failure.deadlock import join_stacks
 from emucoll.harness.runtime.failure.program import is_timeout
@@ -51,6 +52,7 @@ from emucoll.harness.runtime.state_machine import (
     Interruption,
     RankFailure,
     Standstill,
+    Trouble,
 )
 from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.faults import RankCrash
@@ -101,9 +103,11 @@ class VirtualRun(SimulatedCluster):
 
     def run(self) -> Outcome:
         """Simulate the run until it is completed or fails, and return its outcome. Ctrl-C and
-        SIGTERM end it with an outcome, too.
+        SIGTERM end it with an outcome, too. Raises OverLimit.
         """
+        has_users_code = bool(self.resolved.workload.user_modules)
         with (
+            guarded(max(MAX_CPU_S, self.spec.deadline_s)) if has_users_code else nullcontext(),
             pause_gc(),
             self._cleanup,
             redirect_stdout(sys.stderr) if self._runs_users_code() else nullcontext(),
@@ -119,13 +123,23 @@ class VirtualRun(SimulatedCluster):
                 self._note_standstill(error)
             except KeyboardInterrupt:
                 self._note_interruption()
-                if may_abandon():  # the process is about to exit, so nothing need be cleaned up
+                # After Ctrl-C the process is about to exit, so nothing need be cleaned up.
+                if may_abandon() and not has_stopped():
                     abandon((self, runner))
                     return self.outcome
                 self._cancel_ranks()
             with suppress(Deadlock):  # raised if ranks go on waiting after they were cancelled
                 runner.close()
         return self.outcome
+
+    def fail(self, trouble: Trouble) -> None:
+        """See SimulatedCluster."""
+        self._note_shared_globals()
+        super().fail(trouble)
+
+    def _note_shared_globals(self) -> None:
+        if self.outcome.trouble is None and self._program is not None and self.spec.nranks > 1:
+            self.outcome.shared_globals = self._program.assigned_globals()
 
     def _runs_users_code(self) -> bool:
         """Return whether ranks may print. In this process stdout is for the result."""
@@ -316,6 +330,7 @@ class VirtualRun(SimulatedCluster):
         """End the run with a rank's exception. If a program has timed out, record where the other
         ranks wait.
         """
+        stop_if_out_of_memory(error)
         is_first = self.outcome.trouble is None
         super().rank_failed(rank, error)
         trouble = self.outcome.trouble
@@ -373,6 +388,7 @@ class VirtualRun(SimulatedCluster):
         """End the run because no event is left that could wake a waiting rank."""
         if self.outcome.trouble is None:
             self._record_who_waits()
+            self._note_shared_globals()
             self.outcome.trouble = Standstill(error.at_s)
             if self.program_faults is not None:
                 self.program_faults.conclude()

@@ -59,9 +59,9 @@ class Times(NamedTuple):
     formed: Formed | None = None
     """Where other simulations can begin, if this was one of a formation alone."""
     error: str | None = None
-    """Why the job fails. A simulation that `has_failed` without this was stopped by its budget."""
-    busy_with: str | None = None
-    """The user's line at which the budget was used up."""
+    """Why the job fails. A simulation that `has_failed` without this was stopped by a limit."""
+    stopped: tuple[str, ...] = ()
+    """The arguments of the OverLimit that has ended the simulation of the whole job, if any."""
     counts: Mapping[str, int] = {}
     """What all ranks together do in each part, such as `allgather.bytes` or `program.requests`.
     A formation has counts only if it was simulated alone, event by event.

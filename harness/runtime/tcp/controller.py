@@ -15,9 +15,10 @@ from tempfile import TemporaryDirectory
 import numpy as np
 import zmq.asyncio
 
-from emucoll.errors import HarnessError
+from emucoll.errors import HarnessError, OverLimit
 from emucoll.harness.exit_codes import WRONG
 from emucoll.harness.report.live.board import current_board
+from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.results.storage import Rendezvous
 from emucoll.harness.results.vitals import Vitals
 from emucoll.harness.runtime.external.endpoints import (
@@ -56,6 +57,7 @@ from emucoll.harness.runtime.state_machine import (
     Stage,
     TimeUp,
     UsageMistake,
+    WorkerOverLimit,
 )
 from emucoll.harness.runtime.tcp.stack_poll import StackPoll
 from emucoll.harness.spec.faults import ServerKill, WorkerKill
@@ -310,6 +312,8 @@ class Controller(Supervisor):
             case messages.WaitingRanks():
                 self.outcome.waiting[name] = message
                 self._handle_event(Reported(name))
+            case messages.SharedGlobals():
+                self.outcome.shared_globals = sorted({*self.outcome.shared_globals, *message.names})
             case messages.Printed():
                 self._on_output(message.line)
             case messages.RankFailed():
@@ -317,6 +321,9 @@ class Controller(Supervisor):
                 if has_timed_out and not self.state.trouble:
                     self.stack_poll.start()  # the answers come while further failures are awaited
                 self._handle_event(RankFailure(name, message))
+            case messages.LimitExceeded():
+                error = OverLimit(message.need, message.line, message.limit)
+                self._handle_event(WorkerOverLimit(error_from_exception(error)))
             case messages.Broken():
                 failure = UsageMistake if message.kind == "usage" else HarnessFailure
                 self._handle_event(failure(message.what))

@@ -23,7 +23,6 @@ from emucoll.harness.runtime.preflight.choose_layout import (
     choose_layout,
     explain_blocking_limits,
 )
-from emucoll.harness.runtime.preflight.machine import Machine, read_machine
 from emucoll.harness.runtime.preflight.resource_usage import (
     Costs,
     Demand,
@@ -37,6 +36,7 @@ from emucoll.harness.runtime.validation import check_killed_workers, validate_ru
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import last_start_s
+from emucoll.machine import Machine, read_machine
 from emucoll.plans.steps import Gather
 
 

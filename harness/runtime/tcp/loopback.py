@@ -8,12 +8,12 @@ from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.failure.accept_queues import add_full_queues, find_full_queue
-from emucoll.harness.runtime.preflight.machine import listen_overflows, read_machine
 from emucoll.harness.runtime.processes.supervisor import run_controller
 from emucoll.harness.runtime.tcp.layout import lay_out_and_validate, place_ranks
 from emucoll.harness.runtime.tcp.run import TcpRun
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.machine import listen_overflows, read_machine
 
 
 def run(

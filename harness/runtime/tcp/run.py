@@ -31,7 +31,6 @@ from emucoll.harness.results.storage import (
 from emucoll.harness.runtime.failure.deadlock import join_stacks
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.preflight.choose_layout import Layout
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.processes.site import Site
 from emucoll.harness.runtime.processes.usage import cpu_s
@@ -48,6 +47,7 @@ from emucoll.harness.runtime.tcp.layout import (
 )
 from emucoll.harness.runtime.tcp.local_work import is_charged, measure_charges
 from emucoll.harness.spec.resolved import Resolved
+from emucoll.machine import Machine
 from emucoll.plans.local import compile_all
 from emucoll.programs.program import PROGRAM
 

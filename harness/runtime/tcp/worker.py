@@ -14,16 +14,21 @@ import signal
 import time
 from array import array
 from collections.abc import Awaitable
+from contextlib import AbstractContextManager, nullcontext
+from os import _exit
 from pathlib import Path
 from pkgutil import resolve_name
+from time import sleep
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
 from emucoll.engine.gather import Engine
 from emucoll.engine.gather_loop import PIECE_BYTES
-from emucoll.errors import EmucollError, UsageError
+from emucoll.errors import EmucollError, OverLimit, UsageError
+from emucoll.guard import guarded, memory_limit_bytes, stop_if_out_of_memory
+from emucoll.harness.exit_codes import UNDECIDED
 from emucoll.harness.results.vitals import CPU, MEMORY, Vitals
 from emucoll.harness.runtime.processes.child_main import measure_work, run_process
 from emucoll.harness.runtime.processes.compiled_loops import load_engine
@@ -50,6 +55,7 @@ from emucoll.harness.runtime.tcp.time_series import TimeSeries
 from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.start_times import start_delay_s
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.loading import look_in
 from emucoll.net.clock import TcpClock
 from emucoll.net.delay import make_network
@@ -78,6 +84,8 @@ MAX_REPORTS_PER_S = 1000
 """The most progress messages that all workers together send in a second."""
 MAX_ADMITTED_PER_TURN = 64
 """How many ranks are admitted in one turn of the event loop."""
+_FLUSH_S = 0.2
+"""The time that ZeroMQ's thread gets to send the last message of a worker."""
 PIECES_PER_CORE = 2
 """How many pieces of a pipelined ring are in flight per core. One would not keep every core busy,
 since two pieces may be in the same worker.
@@ -226,6 +234,7 @@ class Worker:
             case messages.DumpStacks():
                 self.send_stacks()
             case messages.Dump():  # the run hangs: report whom each rank waits for
+                self._report_shared_globals()
                 if self._formed_count < self._own_rank_count:
                     self._rpc.send(self._initialization.report_ring())
                 self._rpc.send(waiting_ranks(self._ranks, self._trace, self._totals_s))
@@ -434,6 +443,7 @@ class Worker:
         if not self._began_at:  # no rank has started yet
             self._rpc.send(messages.RankStacks())
             return
+        self._report_shared_globals()
         first, job = self._setup.first, self._initialization.job
         tasks = dict(enumerate(self._tasks))
         self._rpc.send(report_stacks(self._ranks, first, tasks, self._totals_s, job, running))
@@ -511,11 +521,17 @@ class Worker:
         """
         if self._is_ending:
             return
+        stop_if_out_of_memory(error)
         self._is_ending = True
         failed = rank_failure_report(rank, error)
         if wrong := self._initialization.first_wrong():
             failed = msgspec.structs.replace(failed, what=f"{failed.what}. Earlier, {wrong}")
+        self._report_shared_globals()
         self._rpc.send(failed)
+
+    def _report_shared_globals(self) -> None:
+        if self._program is not None and self._own_rank_count > 1:
+            self._rpc.send(messages.SharedGlobals(names=self._program.assigned_globals()))
 
     def _finish(self) -> None:
         """Report that all ranks are done. On several hosts the results are held back until
@@ -639,6 +655,23 @@ def _metered_task(
 
 
 async def _serve(rpc: RpcClient, setup: messages.Setup) -> None:
+    """Run the worker's ranks. If they run code of the user's, limit their memory."""
+
+    def report_and_exit(error: OverLimit) -> NoReturn:
+        rpc.send(messages.LimitExceeded(need=error.need, line=error.line, limit=error.limit))
+        sleep(_FLUSH_S)
+        _exit(UNDECIDED)
+
+    guard: AbstractContextManager[None] = nullcontext()
+    if workload_of(setup.spec).user_modules:
+        # The preflight has decided that the job fits, and the deadline limits its time.
+        workers = math.ceil(setup.spec.nranks / setup.count) if setup.spec.launch is None else 1
+        guard = guarded(math.inf, memory_limit_bytes(workers, math.inf), report_and_exit)
+    with guard:
+        await _serve_setups(rpc, setup)
+
+
+async def _serve_setups(rpc: RpcClient, setup: messages.Setup) -> None:
     """Run the worker's ranks, and bring them up anew at each further setup, until the controller
     stops the process.
     """

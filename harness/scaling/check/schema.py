@@ -47,6 +47,8 @@ RULES: dict[Rule, str] = {
     "nothing-compared": "A check is inconclusive if nothing could be compared with the base.",
     "unfinished-target": "A check is inconclusive unless the candidate finishes the target. "
     "Without --target, a script or a library is excused if its base cannot finish it either.",
+    "skipped-code": "A run in which ranks have skipped slow statements can fail a check, but does "
+    "not count as finished for a pass.",
     "less-checked": "A check is inconclusive if the candidate lacks a run or a gate that the base "
     "has, or if a part of the change could not be compared.",
     "differs-when-large": "A check is inconclusive if the candidate leaves the base's keys and "
@@ -60,6 +62,7 @@ GATE_BY_RULE: dict[Rule, str] = {
     "unfinished-run": "emucoll can finish every run",
     "nothing-compared": "something is compared with the base",
     "unfinished-target": "the candidate finishes the target",
+    "skipped-code": "every rank of the target executes all of its code",
     "less-checked": "the candidate has the runs and gates of the base",
     "differs-when-large": "the change has the same effect in large jobs",
     "unreached-code": "the changed code has run",
@@ -130,8 +133,8 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     """What the candidate's runs have shown."""
 
     largest_n: int
-    """The largest size that the candidate has finished. The target counts only if all of its runs
-    have finished.
+    """The largest size at which every rank of the candidate has executed all of its code. The
+    target counts only if that holds for all of its runs.
     """
     verified: list[str]
     """What was verified in the runs that finished, in sentences."""

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 from emucoll.errors import PreflightRefused, UsageError
 from emucoll.harness.formatting import format_size
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.runtime.preflight.machine import Machine, read_machine
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.gallery.scenarios import Timing
 from emucoll.harness.scaling.gallery.schema import (
@@ -23,6 +22,7 @@ from emucoll.harness.scaling.project.published import is_miss
 from emucoll.harness.scaling.project.spec import check_sampling
 from emucoll.harness.spec.profiles.clusters import check_simulated_ranks, find_cluster
 from emucoll.harness.spec.suggestions import unknown_name_error
+from emucoll.machine import Machine, read_machine
 
 ALL = "all"
 

@@ -23,7 +23,6 @@ TIMED_IN_SMALL_JOBS = "timed-in-small-jobs"
 """The code of the warning that the user's lines may be far slower with the target's data."""
 NEAR_TIMEOUT = "near-timeout"
 """The code of the warning that a wait takes more than half of its timeout."""
-FAILED_WITH_SKIPPING = "failed-with-skipping"
 """The code of the warning that a run has failed, perhaps only because it skipped statements."""
 SHARED_KEY = "shared-key"
 """The code of the warning that ranks overwrite a key in large jobs, perhaps on purpose."""
@@ -63,12 +62,19 @@ class SizeRun(msgspec.Struct, frozen=True, kw_only=True):
     """In a finished run, what all ranks together have done in your code, such as `allgather.bytes`
     or `program.requests`.
     """
+    computing_s: dict[str, float] = {}
+    """The sampled CPU time of all ranks together, by the source code of each of your lines."""
     allgather_s: float | None = None
     """The time of its AllGather alone, as `emucoll sweep` gives it."""
     allgather_at_once_s: float | None = None
     """That time if all ranks began at once, so that none could do a part of its work earlier."""
     store_content: StoreContent | None = None
     """What your program or formation has left in the store."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every rank has executed all of its code. A pass rests only on such runs."""
+        return self.outcome == "finished" and not self.skipped
 
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.source_files import is_own_file
 
 _FRAME = re.compile(r'File "(.+)", line (\d+)')
-_ADVISED_LINE = re.compile(r"Look at (.+:\d+)\.")
+_ADVISED_LINE = re.compile(r"Look at (.+?:\d+)\.(?: |$)")
 _PLACE_OF_EXCEPTION = re.compile(r" at \S+:\d+ in \S+(, called at \S+)?$")
 _MAX_DETAIL = 300
 
@@ -25,19 +25,23 @@ def is_timeout_or_limit(error: RunError) -> bool:
     return error.code in (ErrorCode.TIMEOUT, ErrorCode.LIMIT_REACHED)
 
 
-def failure_location(error: RunError) -> str | None:
-    """Return the line of the user's code that has raised an error, or where ranks hang."""
-    # An error without advice of its own, such as that of a schedule, has it in its evidence.
-    advised = _ADVISED_LINE.fullmatch(error.next or error.evidence or "")
-    if advised is not None and error.code == ErrorCode.TIMEOUT:  # another rank has caused it
-        return advised[1]
+def traceback_lines(error: RunError) -> list[str]:
+    """Return the user's lines that have led to an exception, or else those of packages."""
     frames = _FRAME.findall("\n".join(error.traceback))
     # A frame of Cython has the path from which its package was built.
     in_python = (frame for frame in frames if not frame[0].endswith((".pyx", ".pxd", ".pxi")))
     own_frames = [frame for frame in in_python if is_own_file(frame[0])]
-    if frames:
-        file, line = (own_frames or frames)[-1]
-        return f"{short_path(file)}:{line}"
+    return [f"{short_path(file)}:{line}" for file, line in own_frames or frames[-1:]]
+
+
+def failure_location(error: RunError) -> str | None:
+    """Return the line of the user's code that has raised an error, or where ranks hang."""
+    # An error without advice of its own, such as that of a schedule, has it in its evidence.
+    advised = _ADVISED_LINE.match(error.next or error.evidence or "")
+    if advised is not None and error.code == ErrorCode.TIMEOUT:  # another rank has caused it
+        return advised[1]
+    if lines := traceback_lines(error):
+        return lines[-1]
     for place in error.stacks.places if error.stacks else ():
         if place.is_users:
             return f"{place.file}:{place.line}"

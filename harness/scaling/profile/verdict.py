@@ -145,10 +145,12 @@ def describe_job_failures(result: ProfileResult, spec: ProfileSpec) -> list[Stat
 
 
 def describe_unfinished(run: SizeRun) -> str:
-    """Return why a run has not finished."""
+    """Return why a run is not complete."""
     subject = f"The run of {run.n:,} ranks"
     if run.outcome == "not-tried":
         return f"emucoll did not run {run.n:,} ranks. {run.reason or ''}".rstrip()
+    if run.outcome == "finished":
+        return f"The whole code was too slow for --budget. {describe_skipped(run)}"
     if run.outcome == "failed":
         where = "" if run.location is None else f" at {run.location}"
         return f"{subject} failed{where}. {run.reason}"
@@ -167,6 +169,13 @@ def largest_finished(result: ProfileResult) -> int:
     return max(*result.spec.n, *result.simulated_sizes, *others, 0)
 
 
+def largest_complete(result: ProfileResult) -> int:
+    """Return the largest size at which every rank has executed all of its code."""
+    assert result.spec is not None
+    skipping = {run.n for run in (*result.other_runs, result.target_run) if run and run.skipped}
+    return max({*result.spec.n, *(set(result.simulated_sizes) - skipping)})
+
+
 def describe_timed_jobs(result: ProfileResult) -> list[str]:
     """Return a sentence that explains why the findings name a size that has not finished."""
     sizes = [finding.largest_size or 0 for finding in result.findings if finding.kind == "measured"]
@@ -181,14 +190,17 @@ def describe_skipping(result: ProfileResult) -> list[Statement]:
     runs = [run for run in (*result.other_runs, result.target_run) if run and run.skipped]
     if not runs:
         return []
-    run = max(runs, key=lambda run: run.n)
-    text = (
+    return [Statement("skipped", describe_skipped(max(runs, key=lambda run: run.n)))]
+
+
+def describe_skipped(run: SizeRun) -> str:
+    """Return what a run with skipped statements has shown."""
+    return (
         f"With {run.n:,} ranks, only {pluralize(len(run.timed_ranks), 'rank')} executed "
-        f"{join_words(run.skipped)}, and the others that reached it were charged that time. In "
-        "smaller jobs, skipping this code changed no message. A cost or a failure that only "
-        "another rank has there was not seen."
+        f"{join_words(run.skipped)}, and the others that reached it were charged that time. No "
+        "message depends on this code. A cost or a failure that only another rank has there was "
+        "not seen."
     )
-    return [Statement("skipped", text)]
 
 
 def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:

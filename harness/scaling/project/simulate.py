@@ -1,16 +1,17 @@
 """Simulate many runs in virtual time, on all cores of this machine."""
 
+import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 
 from emucoll.collectives.dry_run import allow_long_turns
-from emucoll.errors import AlgorithmError, EmucollError, TooManyMessages
-from emucoll.harness.runtime.processes.pool import ProcessPool
+from emucoll.errors import AlgorithmError, EmucollError, OverLimit, TooManyMessages
+from emucoll.guard import MAX_CPU_S, memory_limit_bytes
+from emucoll.harness.runtime.processes.pool import Limits, ProcessPool
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.runtime.simulation.groups import GroupProjection
 from emucoll.harness.runtime.simulation.script_times import time_script
 from emucoll.harness.runtime.simulation.times import Task, Times, group_phases, time_all_ranks
-from emucoll.harness.scaling.project.budget import OverBudget, within_budget
 from emucoll.harness.scaling.project.extrapolation import (
     extrapolate,
     is_coroutine,
@@ -22,6 +23,7 @@ from emucoll.harness.scaling.project.shared_formations import (
 )
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.workloads import workload_of
 from emucoll.sim.kernels import expect_repeats
 
 MAX_RANKS_IN_PROCESS = 3072
@@ -37,16 +39,37 @@ class Simulators(ProcessPool):
         """Return the times of all tasks, in their order. `done` is called with the number of
         finished tasks.
 
-        Raises HarnessError if a run fails, and UsageError if one is invalid.
+        Raises HarnessError if a run fails, UsageError if one is invalid, and OverLimit.
         """
-        return simulate_sharing_formations(tasks, self._simulate_each, done)
+        return simulate_sharing_formations(tasks, self._simulate_or_extrapolate, done)
+
+    def _simulate_or_extrapolate(
+        self, tasks: Sequence[Task], done: Callable[[int], None]
+    ) -> list[Times]:
+        """Give a task that has reached a limit another budget for extrapolating its AllGather."""
+        times, again = self._simulate_each(tasks, done), {}
+        for index, task in enumerate(tasks):
+            was_stopped = times[index].has_failed and times[index].error is None
+            is_own_stop = task.budget_s is not None and task.all_ranks is None
+            if (
+                was_stopped
+                and is_own_stop
+                and is_coroutine(task.spec)
+                and not task.extrapolate_from
+            ):
+                again[index] = task._replace(extrapolate_from=sizes_to_extrapolate_from(task.spec))
+        extrapolated = self._simulate_each(list(again.values()), lambda _: None)
+        for index, result in zip(again, extrapolated, strict=True):
+            if not result.has_failed:
+                times[index] = result._replace(stopped=times[index].stopped)
+        return times
 
     def _simulate_each(self, tasks: Sequence[Task], done: Callable[[int], None]) -> list[Times]:
         all_ranks = sum(task.spec.nranks for task in tasks)
         is_small = len(tasks) < 2 or all_ranks <= MAX_RANKS_IN_PROCESS
         # Small tasks would be over before a helper process has started, unless some run already.
-        is_quicker_here = self.max_processes == 1 or (is_small and not self._helpers)
-        # A budget needs signals, which the caller's process may use for something else.
+        is_quicker_here = self.max_processes == 1 or (is_small and not self._children)
+        # Only a process of its own can be stopped in any state, and leaves no memory behind.
         if not tasks or (is_quicker_here and all(task.budget_s is None for task in tasks)):
             times = []
             for task in tasks:
@@ -63,7 +86,20 @@ class Simulators(ProcessPool):
             )
             for task in tasks
         ]
-        return self.map(simulate, requests, lambda count, _times: done(count), _dry_run_key)
+        return self.map(
+            simulate, requests, lambda count, _: done(count), _dry_run_key, _limits, _on_limit
+        )
+
+
+def _limits(task: Task) -> Limits:
+    has_users_code = bool(workload_of(task.spec).user_modules)
+    return Limits(task.budget_s or MAX_CPU_S, memory_limit_bytes() if has_users_code else math.inf)
+
+
+def _on_limit(task: Task, error: OverLimit) -> Times:
+    if not task.may_fail:
+        raise error
+    return failed_with(error)
 
 
 def _dry_run_key(task: Task) -> Hashable:
@@ -79,32 +115,25 @@ def _dry_run_key(task: Task) -> Hashable:
 def simulate(task: Task) -> Times:
     """Return a job's times: those of its formation and AllGather, its plan, or its program, and
     then those of its process groups. Raises HarnessError if it fails, unless the task may.
-
-    A task that uses up its budget gets another one for extrapolating its AllGather. If that is
-    impossible, the result `has_failed` without an error.
     """
     try:
         # A rank that computes for long uses up the budget, and is not taken to be in a loop.
-        long_turns = allow_long_turns(2 * (task.budget_s or 0.0))
-        with expect_repeats(task.repeats), within_budget(task.budget_s), long_turns:
+        with expect_repeats(task.repeats), allow_long_turns(2 * (task.budget_s or 0.0)):
             return _simulate(task)
-    except (OverBudget, TooManyMessages) as stop:
+    except TooManyMessages:
         if task.budget_s is None:
             raise
-        line = stop.line if isinstance(stop, OverBudget) else None
+        return Times(0.0, {}, {}, has_failed=True)
     except EmucollError as error:
         if not task.may_fail:
             raise
         return failed_with(error)
-    if is_coroutine(task.spec) and not task.extrapolate_from:
-        times = simulate(task._replace(extrapolate_from=sizes_to_extrapolate_from(task.spec)))
-        if not times.has_failed:
-            return times._replace(busy_with=line)
-    return Times(0.0, {}, {}, has_failed=True, busy_with=line)
 
 
 def failed_with(error: EmucollError) -> Times:
-    """Return the result of a job that fails."""
+    """Return the result of a job that fails, or that emucoll has stopped."""
+    if isinstance(error, OverLimit):
+        return Times(0.0, {}, {}, has_failed=True, stopped=error.args)
     text = str(error).partition("\n")[0]
     if isinstance(error, AlgorithmError):
         text = f"{error.what}, at {error.line}"

@@ -87,9 +87,7 @@ def _describe_parts(standing: Standing) -> str | None:
 
 def _describe_unfinished(standing: Standing) -> str:
     if standing.seconds is None:
-        return (
-            f"{standing.of} is not ranked: {standing.unfinished}. To wait longer, raise --budget."
-        )
+        return f"{standing.of} is not ranked: {standing.unfinished}."
     first, *_, last = standing.extrapolated_from
     return (
         f"The time of {standing.of} is extrapolated from {first:,} to {last:,} ranks, because "

@@ -13,7 +13,12 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.failures import failure_from_exception, interrupted_result
+from emucoll.harness.results.failures import (
+    failure_from_exception,
+    failure_result,
+    interrupted_result,
+    is_over_limit,
+)
 from emucoll.harness.results.metrics import Metric, extract_metrics, is_common_metric
 from emucoll.harness.results.program_lines import depends_on_timing
 from emucoll.harness.results.saving import lock_directory
@@ -21,7 +26,7 @@ from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
 from emucoll.harness.results.storage import remove_result, save
 from emucoll.harness.runtime.layer.workspace import private_files
 from emucoll.harness.runtime.processes.event_loop import LOOP
-from emucoll.harness.runtime.run import run
+from emucoll.harness.runtime.run import keep_result, run
 from emucoll.harness.scaling.sweep.growth import fit_metric
 from emucoll.harness.scaling.sweep.inputs import SweptInputs
 from emucoll.harness.scaling.sweep.libraries import SweptLibraries
@@ -175,6 +180,7 @@ def _run_all(
     # Progress is counted in ranks, since a larger run takes longer.
     total_ranks = sum(point.spec.nranks for point in points)
     began, done_ranks = time.monotonic(), 0
+    stopped: list[RunResult] = []
     for point in points:
         elapsed_s = time.monotonic() - began
         left_s = elapsed_s * (total_ranks - done_ranks) / done_ranks if done_ranks else None
@@ -182,7 +188,7 @@ def _run_all(
         detail = f"{label} with {ranks}, repeat {point.repeat}"
         progress(detail, done_ranks / total_ranks, left_s)
         with inputs.recording(point):
-            result = _run_point(point, library)
+            result = _run_point(point, library, stopped)
             inputs.add_script_files(point.spec, result)
         if (change := inputs.describe_change(point.spec)) is not None:
             remove_result(library.folder(point.id))
@@ -207,15 +213,26 @@ def _run_all(
         done_ranks += point.spec.nranks
 
 
-def _run_point(point: Point, library: RunLibrary) -> RunResult:
+def _run_point(point: Point, library: RunLibrary, stopped: list[RunResult]) -> RunResult:
     """Make one run of a sweep and return its result, even if it failed. The result is saved unless
     the run was interrupted. An error in launching on other hosts is raised instead, and ends the
-    sweep.
+    sweep. `stopped` collects the runs that were over a limit.
     """
     folder = library.folder(point.id)
     spec = msgspec.structs.replace(point.spec, out=folder)
+    for earlier in stopped:
+        assert earlier.spec is not None and earlier.error is not None
+        if series_key(earlier.spec) == series_key(spec) and earlier.spec.nranks <= spec.nranks:
+            # It would fill the memory once more, only to be stopped as well.
+            what = f"{earlier.error.what} with {pluralize(earlier.spec.nranks, 'rank')} already"
+            skipped = failure_result(what, exit_code=earlier.exit_code, spec=spec)
+            skipped.error = msgspec.structs.replace(earlier.error, what=what)
+            return keep_result(skipped, folder)
     try:
-        return run(spec, Silent())  # saves the result in `spec.out`
+        result = run(spec, Silent())  # saves the result in `spec.out`
+        if is_over_limit(result):
+            stopped.append(result)
+        return result
     except (UsageError, HarnessError) as error:
         # A run that is too large for the machines (PreflightRefused) fails only by itself.
         if spec.launch is not None and not isinstance(error, PreflightRefused):

@@ -10,11 +10,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from emucoll.errors import EmucollError, UsageError
-from emucoll.harness.formatting import as_sentence, format_duration
+from emucoll.errors import EmucollError, OverLimit, UsageError
+from emucoll.harness.formatting import as_sentence
 from emucoll.harness.results.schema import MIN_RATIO
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
-from emucoll.harness.scaling.project.budget import DEFAULT_BUDGET_S
 from emucoll.harness.scaling.project.command_lines import project_command
 from emucoll.harness.scaling.project.estimates import Estimate, estimate_all
 from emucoll.harness.scaling.project.spec import ProjectSpec, check_range
@@ -34,6 +33,8 @@ from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
 from emucoll.hosts import host_sizes
 
+DEFAULT_BUDGET_S = 120.0
+"""A formation of the user's takes about a third of this at 98,304 ranks, on a 2 GHz core."""
 _PROJECTED_OPTIONS = (
     *("record_bytes", "channels", "roots", "ranks_per_host", "nvls", "start_skew", "seed"),
     *("uid_stagger_rate", "uid_stagger_threshold", "group_init", "group_callers", "group_barrier"),
@@ -89,7 +90,7 @@ def decide(
         for name, run in working.items()
         if type(workload_of(run)) in PROJECTIONS
     }
-    ranking = list(by_runs)
+    ranking, stopped = list(by_runs), set[str]()
     reason = _why_unwanted(spec) or _why_impossible(working, jobs)
     if reason is None:
         budget_s = spec.budget_s or DEFAULT_BUDGET_S
@@ -99,12 +100,17 @@ def decide(
         ]
         try:
             estimates = dict(zip(working, estimate_all(at_target, budget_s, progress), strict=True))
-            ranking = _rank_estimates(by_runs, estimates, nranks, budget_s)
+            stopped = {name for name, estimate in estimates.items() if estimate.times.stopped}
+            ranking = _rank_estimates(by_runs, estimates, nranks)
         except EmucollError as error:  # the runs are still worth reporting
             reason = as_sentence(f"The projection failed: {error}")
     # The best comes first, because `project` gives advice for the first that it is given.
     # One that fails there, or does not finish, would keep it from showing the others.
-    shown = [row.of for row in ranking if reason is not None or row.seconds is not None]
+    shown = [
+        row.of
+        for row in ranking
+        if reason is not None or (row.seconds is not None and row.of not in stopped)
+    ]
     commands = _project_commands(jobs[name] for name in shown if name in jobs)
     for name, run in working.items():
         if name not in jobs:
@@ -146,29 +152,33 @@ def _why_unwanted(spec: SweepSpec) -> str | None:
 
 
 def _rank_estimates(
-    by_runs: Sequence[Standing], estimates: Mapping[str, Estimate], nranks: int, budget_s: float
+    by_runs: Sequence[Standing], estimates: Mapping[str, Estimate], nranks: int
 ) -> list[Standing]:
     """Return the ranking by projected times. A combination whose runs have failed has none."""
     standings = []
     for old in by_runs:
         standing = Standing(of=old.of, comparison=old.comparison, kind="projected", nranks=nranks)
         if old.of in estimates:
-            standings.append(_with_estimate(standing, estimates[old.of], budget_s))
+            standings.append(_with_estimate(standing, estimates[old.of]))
         else:
             standings.append(replace(standing, failure=old.failure))
     return rank(standings, lambda first, other: is_close(estimates[first.of], estimates[other.of]))
 
 
-def _with_estimate(standing: Standing, estimate: Estimate, budget_s: float) -> Standing:
+def _with_estimate(standing: Standing, estimate: Estimate) -> Standing:
     times, size = estimate.times, f"{standing.nranks:,} ranks"
     if times.error is not None:
         return replace(standing, failure=times.error.removesuffix("."))
-    if times.has_failed or times.busy_with:
-        unfinished = f"its simulation of {size} did not finish in {format_duration(budget_s)}"
-        if times.busy_with:
-            unfinished += f", and was busy with {times.busy_with}"
-        standing = replace(standing, unfinished=unfinished)
-    elif times.extrapolated_from:
+    if times.stopped:
+        stop = OverLimit(*times.stopped)
+        unfinished = f"its simulation of {size} {stop.need}"
+        advice = [stop.advice] if stop.line or stop.limit == stop.MEMORY else []
+        if stop.limit == stop.CPU:
+            advice.append("To wait longer, raise --budget.")
+        standing = replace(
+            standing, unfinished=". ".join([unfinished, " ".join(advice)]).rstrip(". ")
+        )
+    elif times.extrapolated_from or times.has_failed:
         why = f"{size} send too many messages, or too many separate ranges of blocks, to simulate"
         standing = replace(standing, unfinished=why)
     if times.has_failed:

@@ -62,7 +62,7 @@ def build_verdict(
 
 
 def is_undecided(runs: Iterable[RunResult]) -> bool:
-    """Return whether runs have failed, but only because of emucoll's limits with scripts."""
+    """Return whether runs have failed, but only because of emucoll's limits."""
     failed = [run for run in runs if not run.ok]
     return bool(failed) and all(map(has_met_limit, failed))
 

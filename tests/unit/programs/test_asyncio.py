@@ -11,9 +11,9 @@ from dataclasses import replace
 import pytest
 
 from emucoll import api
-from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.tcp.layout import lay_out
 from emucoll.harness.spec.resolved import resolve
+from emucoll.machine import read_machine
 from emucoll.programs import watchdog
 from tests.unit.programs import asyncio_samples as samples
 from tests.unit.programs.test_programs import VIRTUAL, line_of, warnings_of

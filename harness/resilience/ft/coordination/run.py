@@ -36,10 +36,10 @@ from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.runtime.external.torchft import Lighthouse
-from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.calibrate.background_load import BackgroundLoad
 from emucoll.harness.spec.units import format_time
+from emucoll.machine import read_machine
 
 MAX_LOAD_OF_OTHERS = 0.1
 """The share of the cores' time that other processes may take before the result carries a

@@ -30,13 +30,12 @@ from emucoll.harness.runtime.library.environment import (
     rank_variables,
     users_variables,
 )
-from emucoll.harness.runtime.library.limits import free_memory
 from emucoll.harness.runtime.library.result import save_with_logs
-from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 from emucoll.harness.spec.topology import host_topology
+from emucoll.machine import free_memory, read_machine
 
 _USABLE_SHARE_OF_MEMORY = 0.9
 _DEADLINE_FACTOR = 5

@@ -13,7 +13,7 @@ from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.decide.comparisons import compare_all
-from emucoll.harness.scaling.check.decide.findings import LARGE_RUNS_DONE, Findings
+from emucoll.harness.scaling.check.decide.findings import LARGE_RUNS_DONE, Findings, MissingRuns
 from emucoll.harness.scaling.check.decide.records import RunRecord, is_refused
 from emucoll.harness.scaling.check.decide.sampled_runs import judge_size
 from emucoll.harness.scaling.check.decide.script_keys import judge_keys
@@ -21,11 +21,19 @@ from emucoll.harness.scaling.check.decide.small_runs import note_refused_size
 from emucoll.harness.scaling.check.evidence import BOTH_SIDES, Request
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.profile.size_runs import is_timeout_or_limit
+from emucoll.loading import is_path
 
 _RANKS_PER_HOST = 8
-_UNEQUAL_HOSTS = (8, 7, 8, 5)
-"""A host in the middle lacks a GPU, as some do in any large job."""
-_LATE_RANK = "ranks:1=60s"
+_RANKS_ON_LAST_HOST = 5
+_MAX_SMALL_SIZE = 20
+"""Every size up to this one is run. That has two full hosts, and a third with one rank or more."""
+_UNEQUAL_HOSTS = "3,1,4,2"
+"""The ranks of each host, over and over. Small hosts let a small job have up to eight of them."""
+_MAX_FRUITLESS_S = 20.0
+"""The time for small jobs that the base fails as well. A hang can take long to simulate."""
+_LATE, _BRIEFLY_LATE = "60s", "200ms"
+"""The delay of a rank in virtual time, and over sockets."""
+_MIN_RESTART_DEADLINE_S = 10
 _SOCKETS_DEADLINE = "20s"
 """The most that the run with separate processes may take, in which sleeps take real time."""
 _MAX_SUGGESTED_SIZES, _MAX_SUGGESTED_RANKS = 6, 4096
@@ -33,6 +41,7 @@ _MAX_SUGGESTED_SIZES, _MAX_SUGGESTED_RANKS = 6, 4096
 _MAX_BOUNDARY_SIZES = 4
 _WHOLE_GROUPS = 256
 """A size that the usual parallel layouts divide."""
+_SMALL_JOB, _TWICE = "small job", "initialized twice"
 _NAMED_SIZE = "added size"
 """The label of the runs at sizes that the changed code names."""
 
@@ -45,16 +54,77 @@ def are_wanted(found: Findings) -> bool:
 
 
 def judge_variants(found: Findings) -> None:
-    """Judge the cheap runs, which vary a simulated job in other things than its size."""
+    """Judge the cheap runs, which are all small jobs, and some variants of the first."""
     first = found.records[0]
     if not first.run.is_simulated:
         return
-    hosts = "--ranks-per-host", ",".join(map(str, _UNEQUAL_HOSTS))
-    _try(found, first.run.with_size(sum(_UNEQUAL_HOSTS)).with_options(*hosts), "unequal hosts")
-    if found.spec.start_skew is None and not found.has_failed:
-        _try_late_rank(found, first)
+    _try_small_sizes(found, first.run)
+    if found.spec.start_skew is None:
+        for rank in (0, first.run.spec.nranks - 1):
+            if not found.has_failed:
+                _try_late_rank(found, first, rank)
     if first.run.workload.makes_own_calls and not found.has_failed:
         _try_separate_processes(found, first)
+    if is_path(first.run.spec.formation) and not found.has_failed:
+        _try_second_initialization(found, first.run)
+
+
+def _try_small_sizes(found: Findings, first: Run) -> None:
+    """Run every small size on both kinds of hosts, until the candidate alone fails one."""
+    known = {record.run for record in found.records}
+    labels = {first.with_size(n): "equal hosts" for n in range(1, _MAX_SMALL_SIZE + 1)}
+    for run in list(labels)[int(_UNEQUAL_HOSTS[0]) :]:  # smaller jobs have only one host
+        labels[run.with_options("--ranks-per-host", _UNEQUAL_HOSTS)] = "unequal hosts"
+    runs = sorted(labels.keys() - known, key=lambda run: (run.spec.nranks, labels[run]))
+    refused: list[RunRecord] = []
+    fruitless_s = 0.0
+    for index, run in enumerate(runs):
+        if fruitless_s > _MAX_FRUITLESS_S:
+            found.limits.append(f"{len(runs) - index} small jobs were left out, to save time.")
+            break
+        if not found.evidence.observed("candidate", run):
+            batch = runs[index : index + found.evidence.cores]
+            batch = [each for each in batch if not found.evidence.observed("candidate", each)]
+            raise MissingRuns(Request(_SMALL_JOB, tuple(batch), ("candidate",)))
+        if found.evidence.results("candidate", run)[0].ok:
+            continue
+        found.require_new_base(run, _SMALL_JOB)
+        record = RunRecord(run, labels[run], is_optional=True).fill(found.evidence)
+        if record.refusal is not None:
+            refused.append(record)
+            fruitless_s += sum(found.evidence.observed(side, run)[0].seconds for side in BOTH_SIDES)
+            continue
+        _keep(found, record)
+        if found.has_failed:
+            return
+    if len(refused) == 1:
+        note_refused_size(found, refused[0])
+    elif refused:
+        found.limits.append(
+            f"Both revisions fail {len(refused)} of the small jobs, so these were not compared. "
+            f"One of them is `{refused[0].run.command()}`."
+        )
+
+
+def _try_second_initialization(found: Findings, first: Run) -> None:
+    """Form the ring twice on one store, which still has the keys of the first time."""
+    over_sockets = next((record for record in found.records if not record.run.is_simulated), None)
+    if over_sockets is None:
+        return
+    # That run has far more ranks, so it shows how long the code may take without hanging.
+    deadline_s = _MIN_RESTART_DEADLINE_S + 2 * over_sockets.candidate[0]["total_s"].value
+    run = over_sockets.run.with_size(first.spec.nranks)
+    # Without late ranks, all may have replaced their keys before anybody reads one.
+    late = f"ranks:0={_BRIEFLY_LATE},{first.spec.nranks - 1}={_BRIEFLY_LATE}"
+    run = run.with_options(
+        "--restarts", "1", "--start-skew", late, "--deadline", f"{deadline_s:.0f}s"
+    )
+    if found.result("candidate", run, _TWICE).ok:
+        return
+    if found.result("base", run, _TWICE).ok:
+        _try(found, run, _TWICE)
+    else:
+        found.limits.append(f"Both revisions fail a second initialization: `{run.command()}`.")
 
 
 def judge_further_sizes(found: Findings) -> None:
@@ -112,12 +182,13 @@ def _has_crashed(result: RunResult) -> bool:
     return not is_timeout_or_limit(result.error) and result.error.code != ErrorCode.DEADLINE
 
 
-def _try_late_rank(found: Findings, first: RunRecord) -> None:
+def _try_late_rank(found: Findings, first: RunRecord, rank: int) -> None:
     """Fail a crash, but only mention a timeout. Only the user knows how much skew the job has."""
     calls = [call for repeat in first.calls.candidate for call in repeat]
     if any(call.retries for call in calls) and all(call.operation != "sleep" for call in calls):
         return  # a minute of polling without a pause has millions of requests
-    run, label = first.run.with_options("--start-skew", _LATE_RANK), "rank 1 starts late"
+    run = first.run.with_options("--start-skew", f"ranks:{rank}={_LATE}")
+    label = f"rank {rank} starts late"
     candidate = found.result("candidate", run, label)
     has_failed = not (candidate.ok or has_met_limit(candidate) or is_refused(candidate))
     if not (has_failed and found.result("base", run, label).ok):
@@ -126,9 +197,9 @@ def _try_late_rank(found: Findings, first: RunRecord) -> None:
         _try(found, run, label)
     else:
         found.limits.append(
-            "All ranks started at once. Unlike the base, the candidate times out if a rank starts "
-            f"a minute late, as `{run.command()}` shows. To gate that, give --start-skew the "
-            "spread of your launcher."
+            f"All ranks started at once. Unlike the base, the candidate times out if rank {rank} "
+            f"starts a minute late, as `{run.command()}` shows. To gate that, give --start-skew "
+            "the spread of your launcher."
         )
 
 
@@ -166,7 +237,7 @@ def _judge_large_uneven_size(found: Findings, first: RunRecord) -> None:
         nranks = (third // _WHOLE_GROUPS + 1) * _WHOLE_GROUPS
     else:  # a prime number of hosts, of which the last is partly filled
         hosts = next(filter(_is_prime, count(third // _RANKS_PER_HOST + 1)))
-        nranks = (hosts - 1) * _RANKS_PER_HOST + _UNEQUAL_HOSTS[-1]
+        nranks = (hosts - 1) * _RANKS_PER_HOST + _RANKS_ON_LAST_HOST
     if found.profile_options(first):
         found.gates += judge_size(found, first, label, nranks, LARGE_RUNS_DONE)
     if not found.spec.target_runs or found.has_failed:

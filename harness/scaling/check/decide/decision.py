@@ -73,7 +73,7 @@ def _apply_rules(found: Findings) -> None:
         target = spec.target if spec.target_runs else None
         found.gates += judge_stopped(spec.gates, found.records, target)
 
-    # 4. The candidate must work with unequal hosts, wherever the base does.
+    # 4. The candidate must work in all small jobs and with late ranks, wherever the base does.
     if added_runs.are_wanted(found):
         added_runs.judge_variants(found)
         if found.is_settled:

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from emucoll.errors import ErrorCode
 from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
 from emucoll.harness.scaling.profile.schema import (
-    FAILED_WITH_SKIPPING,
     NEAR_TIMEOUT,
     SHARED_KEY,
     ProfileResult,
@@ -18,7 +17,6 @@ from emucoll.harness.scaling.profile.schema import (
 from emucoll.harness.scaling.profile.size_runs import describe_failure, failure_location
 from emucoll.harness.scaling.profile.verdict import (
     describe_job_failure,
-    describe_skipping,
     describe_unfinished,
     largest_finished,
 )
@@ -76,7 +74,7 @@ def is_change_to_blame(run: SizeRun, base: SizeRun, changed_lines: Collection[st
         return base.outcome != "failed" or (run.location in changed_lines and len(reasons) > 1)
     # Work that the small sizes have predicted is judged by the other gates. It may be harmless,
     # such as a millisecond in each rank, which emucoll has to spend for one rank after another.
-    if run.outcome != "too-slow" or run.is_expected or base.outcome != "finished":
+    if run.outcome != "too-slow" or run.is_expected or not base.is_complete:
         return False
     return (
         (run.cpu_s or 0) > _MORE_WORK * (base.cpu_s or math.inf)
@@ -151,6 +149,5 @@ def describe_unseen(candidate: ProfileResult, command: str | None) -> Iterator[s
             f"{largest_finished(candidate):,} ranks. To run the target, use `{command}`."
         )
     yield from candidate.unseen_branches
-    yield from (statement.text for statement in describe_skipping(candidate))
-    repeated = NEAR_TIMEOUT, SHARED_KEY, FAILED_WITH_SKIPPING
+    repeated = NEAR_TIMEOUT, SHARED_KEY
     yield from (warning.text for warning in candidate.warnings if warning.code in repeated)

@@ -38,12 +38,12 @@ class Findings:
     shortcut: Rule | None = None
     """The rule by which the base was spared some runs."""
     target_run: SizeRun | None = None
-    """The candidate's run of the target. Of several, one that has not finished stands for all."""
+    """The candidate's run of the target. Of several, one that is not complete stands for all."""
     base_target_run: SizeRun | None = None
     target_command: str | None = None
     profiles: "list[Profiles]" = field(default_factory=list)
     profiled: list[Spec] = field(default_factory=list)
-    """The largest runs that the candidate has finished in its profiles."""
+    """The largest runs of the candidate's profiles in which no rank has skipped code."""
     unavailable_series: set[str] = field(default_factory=set)
     has_refused_size: bool = False
     """True if the base has failed at one of the small uneven sizes."""
@@ -143,5 +143,5 @@ class Findings:
         self.is_base_too_slow |= base_run.outcome == "too-slow"
         # A run that only the base has finished says most.
         is_worse = run.outcome != "finished" and base_run.outcome == "finished"
-        if self.target_run is None or self.has_finished_target or is_worse:
+        if self.target_run is None or self.target_run.is_complete or is_worse:
             self.target_run, self.base_target_run, self.target_command = run, base_run, command

@@ -179,9 +179,27 @@ def _sum(result: ProfileResult, *resources: str) -> float:
     )
 
 
+def _exposed_s(profiles: Profiles) -> float:
+    """Return the candidate's computation that the base's ranks do as well, but while the job waits
+    for something else. It is no new work, so if it would fail the gate on computation, that on
+    waiting judges it instead.
+    """
+    _, base, candidate = profiles
+    is_allowed = _sum(candidate, "cpu") <= _computation_bound_s(profiles)
+    if is_allowed or base.target_run is None or candidate.target_run is None:
+        return 0.0
+    in_base, exposed_s = _by_name(base, _computation_s), 0.0
+    for name, seconds in _by_name(candidate, _computation_s).items():
+        old_work_s = base.target_run.computing_s.get(name, 0.0)
+        new_work_s = candidate.target_run.computing_s.get(name, 0.0)
+        if 0 < new_work_s <= _SECONDS_FACTOR * old_work_s:
+            exposed_s += max(0.0, seconds - in_base[name] * new_work_s / old_work_s)
+    return exposed_s
+
+
 def _judge_waiting(profiles: Profiles) -> GateResult:
     _, base, candidate = profiles
-    base_s, candidate_s = _sum(base, "wait"), _sum(candidate, "wait")
+    base_s, candidate_s = _sum(base, "wait"), _sum(candidate, "wait") + _exposed_s(profiles)
     # Waits that computation has hidden so far come to light when that is made faster.
     uncovered_s = max(0.0, _sum(base, "cpu") - _sum(candidate, "cpu"))
     bound_s = base_s + uncovered_s + WAITING_ROW.share * _sum(base, "wait", "cpu")
@@ -203,7 +221,9 @@ def _judge_waiting(profiles: Profiles) -> GateResult:
 
 def blame_waiting(result: GateResult, profiles: Profiles) -> GateResult:
     """Return the gate on waiting with the line that these profiles blame, if it has failed."""
-    return _with_largest_rise(result, profiles, _waiting_s)
+    rise_s = (result.candidate or 0.0) - (result.base or 0.0)
+    is_due_to_exposed = 2 * _exposed_s(profiles) > rise_s
+    return _with_largest_rise(result, profiles, _computation_s if is_due_to_exposed else _waiting_s)
 
 
 def _sampling_error_s(profile: ProfileResult) -> float:
@@ -231,13 +251,18 @@ def _fail_without_figure(
     return _blame(result, finding, f"At {profiles.target:,} ranks, {{}} {effect}.")
 
 
-def _judge_computation(profiles: Profiles) -> GateResult:
+def _computation_bound_s(profiles: Profiles) -> float:
     _, base, candidate = profiles
-    base_s, candidate_s = _sum(base, "cpu"), _sum(candidate, "cpu")
     has_more_lines = _sum(candidate, "lines") > _LINES_FACTOR * _sum(base, "lines")
     factor = _LINES_FACTOR if has_more_lines else _SECONDS_FACTOR
-    bound_s = factor * base_s + _MIN_COMPUTATION_SHARE * _sum(candidate, "wait", "cpu")
-    bound_s += _sampling_error_s(candidate)
+    bound_s = factor * _sum(base, "cpu") + _MIN_COMPUTATION_SHARE * _sum(candidate, "wait", "cpu")
+    return bound_s + _sampling_error_s(candidate)
+
+
+def _judge_computation(profiles: Profiles) -> GateResult:
+    _, base, candidate = profiles
+    base_s, candidate_s = _sum(base, "cpu"), _sum(candidate, "cpu") - _exposed_s(profiles)
+    bound_s = _computation_bound_s(profiles)
     worst = _worst_without_figure(candidate)
     if worst and worst.resource == "cpu" and base.total_at_target_s is not None:
         return _fail_without_figure(profiles, COMPUTATION, base_s, bound_s, worst)
@@ -273,15 +298,20 @@ def _name_across_edits(finding: Finding) -> str:
     return finding.source_line or finding.phase
 
 
+def _by_name(profile: ProfileResult, amount: Callable[[Finding], float]) -> dict[str, float]:
+    amounts: dict[str, float] = defaultdict(float)
+    for finding in profile.findings:
+        amounts[_name_across_edits(finding)] += amount(finding)
+    return amounts
+
+
 def _with_largest_rise(
     result: GateResult, profiles: Profiles, amount: Callable[[Finding], float]
 ) -> GateResult:
     """Return a failed gate with the line whose amount has risen most, and the effect of that."""
     if result.verdict != "fail" or not profiles.candidate.findings:
         return result
-    before: dict[str, float] = defaultdict(float)
-    for finding in profiles.base.findings:
-        before[_name_across_edits(finding)] += amount(finding)
+    before = _by_name(profiles.base, amount)
     worst = max(
         profiles.candidate.findings,
         key=lambda finding: amount(finding) - before[_name_across_edits(finding)],

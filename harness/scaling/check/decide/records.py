@@ -7,7 +7,7 @@ from typing import Self
 from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import HARNESS, USAGE
 from emucoll.harness.formatting import as_sentence
-from emucoll.harness.results.failures import has_met_limit
+from emucoll.harness.results.failures import has_met_limit, is_over_limit
 from emucoll.harness.results.metrics import (
     Metric,
     extract_metrics,
@@ -93,7 +93,9 @@ class RunRecord:
         if not candidate.ok and not self._is_limit_of_emucoll(candidate, base):
             self.failure = self.failure or candidate
             return
-        is_base_limited = base is not None and self._is_limit_of_emucoll(base, candidate)
+        is_base_limited = base is not None and (
+            is_over_limit(base) or self._is_limit_of_emucoll(base, candidate)
+        )
         if not candidate.ok or is_base_limited:
             if self.undecided is None:
                 self.undecided = base if candidate.ok else candidate
@@ -117,6 +119,9 @@ class RunRecord:
 
     def _is_limit_of_emucoll(self, result: RunResult, other_side: RunResult | None) -> bool:
         """Return whether a run has failed in a way that says nothing about the change."""
+        if is_over_limit(result):
+            # The limits are far above what a small job needs, so it is the change that has done it.
+            return other_side is None or not other_side.ok or self.is_at_target
         has_begun = result.kind is not None
         if self.run.rules.may_outgrow_machine and has_begun and result.exit_code == HARNESS:
             # A deadline or a lost process counts against the change unless both sides end so.

@@ -40,8 +40,9 @@ from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
 from emucoll.harness.scaling.profile.verdict import (
     describe_job_failure,
+    describe_skipping,
     describe_unfinished,
-    largest_finished,
+    largest_complete,
 )
 
 
@@ -80,7 +81,7 @@ def judge_size(
         found.require(Request(label, (command,), ("candidate",), progress))
         candidate = found.profile("candidate", command)
         if candidate.target_run and has_finished(candidate) and not candidate.fails:
-            _note_run_without_base(found, record, candidate.target_run)
+            _note_run_without_base(found, record, candidate, candidate.target_run)
             return [passed_gate(label, nranks)]
 
     found.require(Request(label, (command,), BOTH_SIDES, progress, accepts_kept=bool(nranks)))
@@ -93,7 +94,8 @@ def judge_size(
     _note(found, record, profiles, nranks)
 
     runs = filter(None, [profiles.candidate.target_run, *profiles.candidate.other_runs])
-    crashed_sizes = {run.n for run in runs if run.outcome == "failed"}
+    # A plain run could take hours to reach a failure that only skipping has brought within reach.
+    crashed_sizes = {run.n for run in runs if run.outcome == "failed" and not run.skipped}
     for index, result in enumerate(results):
         repeat = shlex.join(["emucoll", *profile_arguments(options, spec, profiles.target, True)])
         if result.metric == FAILURES and result.nranks in crashed_sizes:
@@ -158,8 +160,16 @@ def _counted_runs(profile: ProfileResult) -> dict[int, SizeRun]:
     return {run.n: run for run in runs if run.counts}
 
 
-def _note_run_without_base(found: Findings, record: RunRecord, run: SizeRun) -> None:
-    found.profiled.append(replace(record.run.spec, nranks=run.n))
+def _note_complete_size(found: Findings, record: RunRecord, candidate: ProfileResult) -> None:
+    """Record the size for which a pass can hold, and what larger runs have skipped."""
+    found.profiled.append(replace(record.run.spec, nranks=largest_complete(candidate)))
+    found.limits += (statement.text for statement in describe_skipping(candidate))
+
+
+def _note_run_without_base(
+    found: Findings, record: RunRecord, candidate: ProfileResult, run: SizeRun
+) -> None:
+    _note_complete_size(found, record, candidate)
     if found.needs_no_comparison:
         found.shortcut = "not-executed"
     else:
@@ -185,7 +195,7 @@ def _note(found: Findings, record: RunRecord, profiles: Profiles, nranks: int | 
         if not candidate.simulated_sizes:
             run = SizeRun(n=profiles.target, outcome="not-tried", reason=f"{reason.capitalize()}.")
     if candidate.simulated_sizes:
-        found.profiled.append(replace(record.run.spec, nranks=largest_finished(candidate)))
+        _note_complete_size(found, record, candidate)
     if nranks == spec.target and run is not None:
         found.note_target(run, base.target_run, command)
     elif nranks is not None and run is not None and run.outcome == "too-slow":

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import USAGE
-from emucoll.harness.formatting import join_words, pluralize
+from emucoll.harness.formatting import join_words, name_some, pluralize
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.decide.comparisons import cannot_vary, compare_all
 from emucoll.harness.scaling.check.decide.findings import SMALL_RUNS_DONE, Findings
@@ -18,7 +18,7 @@ from emucoll.harness.scaling.check.decide.stored_base import load_as_base
 from emucoll.harness.scaling.check.evidence import Request
 from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
 from emucoll.harness.scaling.profile.schema import SizeRun
-from emucoll.harness.scaling.profile.size_runs import failed_run
+from emucoll.harness.scaling.profile.size_runs import failed_run, traceback_lines
 
 _MISSING_FEATURE_CODES = {
     ErrorCode.UNKNOWN_OPTION,
@@ -36,6 +36,7 @@ _MISSING_FEATURE_TEXT = re.compile(
     r"|No such option"
 )
 """Matches the same errors in emucoll 0.3.0 and earlier, which have no codes."""
+_MAX_CALLERS = 4
 _NOT_AVAILABLE = (ErrorCode.CANNOT_IMPERSONATE, ErrorCode.UNSUPPORTED_OPTION)
 """The errors of a default run that says nothing about the code, since it cannot be made with it."""
 
@@ -243,6 +244,9 @@ def judge_no_run_failed(found: Findings) -> GateResult:
     assert result is not None
     size = pluralize(first.run.spec.nranks, "rank") + f" ({first.series})" * first.is_optional
     note = f"The run of {size} failed. {first.explain(result)}"
+    assert result.error is not None
+    if callers := [line for line in traceback_lines(result.error)[:-1] if line not in note]:
+        note += f" It was called from {name_some(list(dict.fromkeys(callers)), _MAX_CALLERS)}."
     if len(failed) > 1:
         note = f"{len(failed):,} of {pluralize(len(records), 'run')} failed. {note}"
     locations = (record.run.rules.locate(record.failure) for record in failed if record.failure)

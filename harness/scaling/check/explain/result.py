@@ -48,7 +48,9 @@ def build_result(found: Findings, collector: Collector, watch: ChangeWatch | Non
         gates = [
             replace(gate, command=gate.command and f"{prefix} {gate.command}") for gate in gates
         ]
-    limits = [*describe_unchecked(found, evidence), *shared_files]
+    notes = " ".join(gate.note or "" for gate in gates)
+    limits = [text for text in describe_unchecked(found, evidence) if text not in notes]
+    limits += shared_files
     if (base := collector.trees.get("base")) is not None:  # its folder will be gone
         limits = [text.replace(f"{base.folder}/", "") for text in limits]
     pictures = (difference_svg(pair.base, pair.candidate) for pair in found.profiles)
@@ -102,7 +104,7 @@ def failed_build(failure: BuildFailed) -> GateResult:
 def _summarize(found: Findings) -> Evidence:
     """Return what the candidate's runs have shown."""
     finished, run = found.finished_runs(), found.target_run
-    if run is not None and not found.has_finished_target:
+    if run is not None and not run.is_complete:
         finished = [spec for spec in finished if spec.nranks < run.n]  # only a part has got there
     verified = [
         sentence

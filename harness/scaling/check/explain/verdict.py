@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from typing import NamedTuple
 
-from emucoll.errors import ErrorCode
+from emucoll.errors import SHARE_TABLES, ErrorCode
 from emucoll.harness.formatting import (
     as_sentence,
     format_duration,
@@ -66,6 +66,12 @@ _MISSING_EVIDENCE = {
         ErrorCode.UNDECIDED,
         "If the run lacked time, give it a larger --budget. If it lacked memory, use a larger "
         "machine. To accept a pass for a smaller job, use --max-np.",
+    ),
+    GATE_BY_RULE["skipped-code"]: _Missing(
+        "No gate failed at the target, but most of its ranks skipped slow code.",
+        ErrorCode.UNDECIDED,
+        f"{SHARE_TABLES} Otherwise give a larger --budget, or accept a pass for a smaller job with "
+        "--max-np.",
     ),
     GATE_BY_RULE["less-checked"]: _Missing(
         "emucoll can check less of the candidate than of the base.",
@@ -176,7 +182,7 @@ def _label(result: CheckResult) -> str:
         return "PASSED"
     if evidence.shortcut == "job-unchanged":
         return "PASSED"
-    has_finished = result.target_run is not None and result.target_run.outcome == "finished"
+    has_finished = result.target_run is not None and result.target_run.is_complete
     return "PASSED" if has_finished else f"PASSED up to {pluralize(evidence.largest_n, 'rank')}"
 
 
@@ -246,6 +252,8 @@ def _describe_outcome(result: CheckResult) -> str:
     if evidence is not None and evidence.largest_n:
         largest = pluralize(evidence.largest_n, "rank")
         ran = f"The candidate ran with up to {largest}."
+        if result.target_run is not None and result.target_run.skipped:
+            ran = f"Every rank executed all of its code only with up to {largest}."
         if evidence.shortcut == "job-unchanged":
             return f"Nothing that the job runs has changed. The candidate ran once, with {largest}."
         if was_interrupted(result):  # the progress may have shown larger runs

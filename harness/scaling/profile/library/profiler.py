@@ -14,7 +14,6 @@ from emucoll.harness.results.saving import is_saved, try_save
 from emucoll.harness.results.storage import check_file_writable
 from emucoll.harness.runtime.library.build import prepare
 from emucoll.harness.runtime.library.limits import require_room
-from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.scaling.profile.costs import Costs
 from emucoll.harness.scaling.profile.library.costs import library_costs
 from emucoll.harness.scaling.profile.library.measure import Runs, measure
@@ -37,6 +36,7 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.scaling.profile.verdict import describe_sizes
 from emucoll.harness.spec.plan_file import write_plan_file
 from emucoll.harness.spec.run import Spec
+from emucoll.machine import read_machine
 
 
 class LibraryProfiler(Profiler):

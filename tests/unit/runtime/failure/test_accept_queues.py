@@ -8,11 +8,11 @@ import pytest
 from emucoll.harness.results.schema import FullQueue, RunResult
 from emucoll.harness.runtime.failure.accept_queues import add_full_queues, find_full_queue
 from emucoll.harness.runtime.preflight.choose_layout import choose_layout
-from emucoll.harness.runtime.preflight.machine import listen_overflows
 from emucoll.harness.runtime.simulation.run import run_on_cluster
 from emucoll.harness.spec.profiles.clusters import Setting, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.machine import listen_overflows
 from emucoll.sim.cost import Costs
 from tests.unit.runtime.preflight.builders import TWO_CORES, tcpstore
 

@@ -1,9 +1,9 @@
 """When a run is told beforehand that it will not end in time."""
 
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.tcp.layout import deadline_warning, lay_out
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.machine import Machine
 
 TWO_CORES = Machine(cores_online=2, cores_allowed=2)
 

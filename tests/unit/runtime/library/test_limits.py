@@ -7,7 +7,7 @@ import pytest
 from emucoll import api
 from emucoll.errors import PreflightRefused
 from emucoll.harness.runtime.library.limits import require_room
-from emucoll.harness.runtime.preflight.machine import Machine
+from emucoll.machine import Machine
 
 
 def require(nranks: int, real: str, machine: Machine) -> None:

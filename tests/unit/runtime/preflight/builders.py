@@ -4,8 +4,8 @@ from typing import Any
 
 from emucoll.harness.runtime.preflight.choose_layout import Layout
 from emucoll.harness.runtime.preflight.limits import Limit
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Demand, GatherDemand
+from emucoll.machine import Machine
 
 GIB = 1 << 30
 

@@ -9,8 +9,8 @@ from emucoll.harness.runtime.preflight.choose_layout import (
     choose_layout,
     explain_blocking_limits,
 )
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand
+from emucoll.machine import Machine
 from tests.unit.runtime.preflight.builders import (
     GIB,
     TWO_CORES,

@@ -10,9 +10,9 @@ from emucoll.harness.report.text import render_full
 from emucoll.harness.results.schema import DoctorResult, Estimate
 from emucoll.harness.runtime.doctor_report import build_report, limits_section, machine_verdict
 from emucoll.harness.runtime.preflight.choose_layout import Layout, choose_layout
-from emucoll.harness.runtime.preflight.machine import read_machine
 from emucoll.harness.runtime.tcp import loopback
 from emucoll.harness.spec.run import Spec
+from emucoll.machine import read_machine
 from tests.unit.runtime.preflight.builders import TWO_CORES, limit, tcpstore
 
 

@@ -6,8 +6,8 @@ import pytest
 from emucoll.harness.formatting import format_size
 from emucoll.harness.runtime.preflight.choose_layout import choose_layout
 from emucoll.harness.runtime.preflight.limits import WIDEN_PORT_RANGE
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Demand
+from emucoll.machine import Machine
 from tests.unit.runtime.preflight.builders import (
     GIB,
     TWO_CORES,

@@ -10,8 +10,8 @@ from emucoll.harness.runtime.preflight.choose_layout import (
     choose_layout,
     fits,
 )
-from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand, GatherDemand
+from emucoll.machine import Machine
 
 MIB = 1 << 20
 

@@ -18,12 +18,11 @@ from emucoll.harness.scaling.profile.causes.measure.experiments import Experimen
 from emucoll.harness.scaling.profile.causes.measure.overwrites import KeyJudge
 from emucoll.harness.scaling.profile.causes.measure.sampled_runs import SampledRuns
 from emucoll.harness.scaling.profile.causes.measure.target import describe_run
-from emucoll.harness.scaling.profile.schema import FAILED_WITH_SKIPPING, SizeRun
+from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.harness.scaling.profile.simulate import SimulationFailed
 from emucoll.harness.scaling.profile.size_runs import (
     describe_failure,
     failed_run,
-    failure_location,
     is_timeout_or_limit,
 )
 
@@ -43,7 +42,6 @@ class Failures:
         """The failure that gives the profile its exit code."""
         if not self._has_finished_target:  # otherwise the code need not work at a smaller size
             self._note_largest_failure()
-        self._warn_of_open_failure()
         self._judge_keys()
 
     def add_timeouts(self, timeouts: ProjectedTimeouts, is_model_confirmed: bool) -> None:
@@ -65,19 +63,6 @@ class Failures:
                 self.fatal = SimulationFailed.with_error(spec, error, failed[-1].exit_code)
         elif self.fatal is not None:
             self.fails.append(self._job_failure(failed_run(self.fatal.n, self.fatal.plain_error)))
-
-    def _warn_of_open_failure(self) -> None:
-        """Warn of a failure with skipped statements that the whole code was too slow to repeat."""
-        for run in self._runs.observations:
-            if (error := run.failure_with_skipping) and run.ending not in ("finished", "failed"):
-                where = f" at {location}" if (location := failure_location(error)) else ""
-                text = (
-                    f"A run of {run.n:,} ranks failed{where} while most ranks skipped slow "
-                    f"statements. {describe_failure(error)} The whole code was too slow to show "
-                    "whether that is real."
-                )
-                self.warnings.append(RunWarning(code=FAILED_WITH_SKIPPING, text=text))
-                return
 
     def _job_failure(self, run: SizeRun) -> JobFailure:
         is_target = run.n == self._experiments.spec.target

@@ -214,7 +214,8 @@ class Allowance:
         least_s = expected.skipping_cpu_s if is_skipping else expected.least_cpu_s
         if least_s > _ERROR_FACTOR * budget_s:
             return _HOPELESS_SHARE * budget_s
-        return _PATIENT_SHARE * budget_s if expected.is_known else budget_s
+        # The few ranks that skip nothing may compute for long without any sign of progress.
+        return _PATIENT_SHARE * budget_s if expected.is_known and not is_skipping else budget_s
 
     def _share_of_work(self, status: Status) -> float:
         """Return how much of the expected work is done. More than was expected of a line does not

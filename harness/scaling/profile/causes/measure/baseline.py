@@ -112,8 +112,8 @@ def _simulate_sizes(experiments: Experiments, sizes: Sequence[int], max_size: in
     try:
         baseline = _warm_up(experiments, sizes[0])
         _simulate_size(experiments, baseline, sizes[0])
-    except GivenUp:
-        raise HarnessError(
+    except GivenUp as stop:
+        raise stop.limit or HarnessError(
             f"the budget is too short to simulate even {sizes[0]} ranks. Raise --budget."
         ) from None
     baseline.is_repeatable = _is_same(baseline.warm_up, baseline.largest)
@@ -157,6 +157,9 @@ def _add_sizes(experiments: Experiments, baseline: Baseline, sizes: Iterator[int
 
 
 def _given_up(n: int, stop: GivenUp, is_expected: bool) -> SizeRun:
+    if stop.limit is not None:
+        location, reason = stop.limit.line or None, f"It {stop.limit.need}."
+        return SizeRun(n=n, outcome="too-slow", location=location, reason=reason, is_expected=False)
     return SizeRun(
         n=n,
         outcome="too-slow",

@@ -2,19 +2,22 @@
 
 import gc
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import replace
 from time import thread_time
 
 import msgspec
 
 from emucoll.collectives.dry_run import allow_long_turns
-from emucoll.errors import AlgorithmError, ErrorCode
+from emucoll.errors import AlgorithmError, ErrorCode, OverLimit
 from emucoll.harness.exit_codes import USAGE, WRONG
 from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.outcome import Outcome
+from emucoll.harness.runtime.own_globals import with_own_globals
 from emucoll.harness.runtime.processes.signals import record_signals
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.measure.key_writes import (
@@ -50,11 +53,14 @@ _AFTER_INTERRUPTION_S = 4.0
 class GivenUp(Exception):
     """A simulation has taken more time or events than it was allowed."""
 
-    def __init__(self, run: TracedRun) -> None:
+    def __init__(self, run: TracedRun | None, limit: OverLimit | None = None) -> None:
+        """There is no `run` if the dry run has reached a limit of the guard."""
         super().__init__()
-        self.calls, self.cost_s = run.calls, run.cost_s
+        self.limit = limit
+        self.calls, self.cost_s = (run.calls, run.cost_s) if run else (Counter[Site](), 0.0)
         """The calls and the CPU time until then."""
-        self.busy = run.blocked_at or tuple(site.line for site, _ in run.calls.most_common(1))
+        self.busy = run.blocked_at if run else ()
+        self.busy = self.busy or tuple(site.line for site, _ in self.calls.most_common(1))
         """The lines at which a rank was stopped, or else the line that has made most calls."""
 
 
@@ -84,6 +90,7 @@ class Experiments:
         self.may_be_interrupted = False
         """Whether enough sizes have finished for an answer, should the user press Ctrl-C."""
         self.was_interrupted = False
+        self._unshared_globals: tuple[str, ...] = ()
         self._signals: list[int] = []
         self._progress = progress
         self._share = self._finished_share = self._target_share = 0.0
@@ -143,7 +150,9 @@ class Experiments:
         if self._uncollected_events > _EVENTS_PER_COLLECTION:
             gc.collect()
             self._uncollected_events = 0
-        spec = msgspec.structs.replace(self.spec.virtual_run_spec(n), charge_cpu=False)
+        spec = msgspec.structs.replace(
+            self.spec.virtual_run_spec(n), charge_cpu=False, unshared_globals=self._unshared_globals
+        )
         run_class = TracedFormation if self.spec.workload.forms_ring else TracedProgram
         resolved = resolve(spec)
         try:
@@ -151,6 +160,8 @@ class Experiments:
                 resolved.plan.scripts(n)  # called only to report a wrong algorithm before the run
         except AlgorithmError as error:
             raise SimulationFailed.with_error(spec, error_from_exception(error), WRONG) from None
+        except OverLimit as limit:
+            raise GivenUp(None, limit) from None
         run = run_class(
             resolved,
             replace(setting_of(spec, self.cluster), times_only=False, vectorize_above=math.inf),
@@ -161,7 +172,11 @@ class Experiments:
             max_cost_s=max_cpu_s,
             max_events=max_events,
         )
-        outcome = self._run_watching_keys(run) if watches_keys else run.run()
+        habits_before = deepcopy(self.key_habits) if watches_keys else self.key_habits
+        try:
+            outcome = self._run_watching_keys(run) if watches_keys else run.run()
+        except OverLimit as limit:
+            raise GivenUp(run, limit) from None
         self._uncollected_events += run.loop.events
         if outcome.trouble is not None:
             failure = SimulationFailed.of(run.spec, outcome)
@@ -173,6 +188,10 @@ class Experiments:
             has_overrun_in_turn = bool(run.blocked_at) and max_cpu_s < math.inf
             if run.was_given_up or has_overrun_in_turn:
                 raise GivenUp(run)
+            if (again := with_own_globals(spec, failure.plain_error)) is not None:
+                # The keys of the failed run are as doubtful as its failure.
+                self._unshared_globals, self.key_habits = again.unshared_globals, habits_before
+                return self.run(n, scaling, meter, max_cpu_s, max_events, watches_keys)
             raise failure
         has_ended_before_fault = outcome.recovery is not None and not outcome.recovery.faults
         if has_ended_before_fault:

@@ -133,7 +133,7 @@ class SmallJobs:
                 if self._activity(busiest.stack[-1], True) == activity
             ]
             # Other ranks may still come to the line, so only a finished run can single out one.
-            alone = (rank for at, rank, _, is_alone in here if is_alone and at[-1] == line)
+            alone = (each.rank for each in here if each.is_alone and each.stack[-1] == line)
             return LineTime(
                 stack=stack,
                 seconds=seconds,
@@ -169,7 +169,7 @@ class SmallJobs:
         """Return whether a line computes, and does not wait."""
         waiting_s = run.seconds_by_line(is_computation=False).get(line, 0.0)
         computing_s = run.seconds_by_line(is_computation=True).get(line, 0.0)
-        computing_s += sum(seconds for at, _, seconds, _ in run.busiest_ranks if at[-1] == line)
+        computing_s += sum(each.seconds for each in run.busiest_ranks if each.stack[-1] == line)
         is_call = any(call.location == location_of(line) for call in run.calls)
         is_call |= line in self._operations
         return computing_s > waiting_s if waiting_s else not is_call

@@ -1,10 +1,13 @@
 """Runs the target beside the small sizes, and says how that run has ended."""
 
+import linecache
+from collections import defaultdict
 from contextlib import ExitStack
 from typing import Self
 
 from msgspec.structs import replace
 
+from emucoll.guard import memory_limit_bytes
 from emucoll.harness.formatting import format_duration, format_size
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.scaling.profile.causes.measure.allowance import Allowance, Expectation
@@ -14,7 +17,6 @@ from emucoll.harness.scaling.profile.causes.measure.sampled.observation import O
 from emucoll.harness.scaling.profile.causes.measure.sampled.process import (
     START_S,
     SampledRun,
-    memory_limit_bytes,
 )
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.schema import SizeRun
@@ -47,12 +49,17 @@ def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
         location = location_of(busy[-1]) if busy and not is_in_emucoll else None
         run = replace(run, outcome="too-slow", location=location, reason=reason)
         run = replace(run, is_expected=is_expected)
+    computing_s: dict[str, float] = defaultdict(float)
+    for busiest in observation.busiest_ranks:
+        line = busiest.stack[-1]
+        computing_s[linecache.getline(line.file, line.number).strip()] += busiest.all_ranks_s
     statements = sorted(observation.skipping.statements)
     skipped = (f"{short_path(statement.file)}:{statement.line}" for statement in statements)
     return replace(
         run,
         reached_s=observation.reached_s,
         counts=observation.counts,
+        computing_s=dict(computing_s),
         allgather_s=observation.allgather_s,
         allgather_at_once_s=observation.allgather_at_once_s,
         store_content=observation.store_content,
@@ -68,6 +75,8 @@ def _was_foreseen(observation: Observation, expected: Expectation) -> bool:
     if observation.ending == "out-of-memory":
         free_bytes = observation.max_bytes - 4 * _MIN_BYTES_PER_RANK * observation.n
         return 2 * expected.own_bytes > free_bytes
+    if observation.error is not None and observation.error.shared_globals:
+        return True  # the copies of its modules have taken the time
     if observation.ending == "stopped" and not expected.is_known:
         return True
     return observation.cpu_s < SURPRISE_FACTOR * (expected.cpu_s + START_S)

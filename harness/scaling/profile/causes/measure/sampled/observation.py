@@ -16,10 +16,10 @@ from emucoll.sim.causes.trail import Line
 Stack: TypeAlias = tuple[Line, ...]
 """Lines of the user's code, the outermost first."""
 Ending: TypeAlias = Literal[
-    "finished", "failed", "stopped", "out-of-memory", "refused", "computes", "cannot-skip"
+    "finished", "failed", "stopped", "out-of-memory", "refused", "try-again"
 ]
-"""How a run has ended. It is `refused` for another limit of emucoll than time and memory. The last
-two ask for another attempt: one that skips slow statements, and one that skips nothing.
+"""How a run has ended. It is `refused` for another limit of emucoll than time and memory. With
+`try-again`, its `skipping` is meant for another attempt.
 """
 CLEAR_S = 0.1
 """A rank's time at a line from which on it has enough samples, namely 25."""
@@ -48,16 +48,10 @@ class SkippedStatement(NamedTuple):
     file: str
     line: int
     column: int
+    callers: Stack = ()
+    """The calls that lead to its function. From elsewhere, that may get other arguments."""
     is_slow: bool = True
     """False if it is skipped only because it needs the result of a slow one."""
-
-
-class SlowStack(NamedTuple):
-    """A computation that has taken much of a run's CPU time."""
-
-    stack: Stack
-    rank: int
-    """The rank that has spent most time there."""
 
 
 class Skipping(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,9 +59,8 @@ class Skipping(msgspec.Struct, frozen=True, kw_only=True):
 
     statements: list[SkippedStatement] = []
     """Those that can be skipped."""
-    examined: list[SlowStack] = []
-    new: list[SlowStack] = []
-    """The stacks that the next attempt has to examine."""
+    slow_ranks: list[int] = []
+    """The ranks that have to execute them, since no other rank may take as long."""
     is_final: bool = False
     """Whether the run is to go on whatever else proves slow."""
 
@@ -84,6 +77,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     wanted_lines: list[WantedLine] = []
     """If there are any, the run only times these lines, and is not sampled."""
     skipping: Skipping = Skipping()
+    unshared_globals: tuple[str, ...] = ()
+    """See Spec."""
 
     @property
     def long_turn_s(self) -> float:
@@ -121,6 +116,7 @@ class BusiestRank(NamedTuple):
     seconds: float
     is_alone: bool
     """Whether nearly all computation at that line is this rank's."""
+    all_ranks_s: float = 0.0
 
 
 class MemoryOfRank(NamedTuple):
@@ -165,8 +161,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The ranks that have executed the skipped statements."""
     skipping_ranks: int = 0
     """The number of ranks that have not."""
-    failure_with_skipping: RunError | None = None
-    """How an earlier attempt has failed, perhaps only because it skipped statements."""
+    skipped_s: float = 0.0
+    """The CPU time that they have saved."""
     calls: list[ProgramCall] = []
     counts: dict[str, int] = {}
     allgather_s: float | None = None

@@ -1,36 +1,38 @@
 """The process of a sampled run: `SampledRun` starts it, and it executes this module."""
 
-import faulthandler
-import fcntl
 import json
+import math
 import os
-import re
-import resource
-import signal
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import count
-from pathlib import Path
+from time import process_time
 from typing import NoReturn, Self
 
 import msgspec
-import psutil
 from msgspec.structs import replace
 
-from emucoll.errors import ErrorCode, HarnessError, UsageError
+from emucoll.errors import ErrorCode, HarnessError, OverLimit, UsageError
+from emucoll.guard import guarded, memory_limit_bytes
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.runtime.library.limits import free_memory
-from emucoll.harness.runtime.preflight.machine import read_machine
-from emucoll.harness.runtime.processes.helper import Helper, init_helper
-from emucoll.harness.runtime.processes.usage import read_process_cpu_s
+from emucoll.harness.runtime.own_globals import with_own_globals
+from emucoll.harness.runtime.processes.guarded import (
+    ANSWER_CPU_S,
+    POLL_S,
+    GuardedChild,
+    ending_with_parent,
+    init_guarded_child,
+)
+from emucoll.harness.runtime.processes.helper import Helper
 from emucoll.harness.runtime.statement_marks import mark_at_import
 from emucoll.harness.scaling.profile.causes.measure.branches import statements_to_mark
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
+    Ending,
     Observation,
     Request,
     Skipping,
-    Stack,
     Status,
     WantedLine,
 )
@@ -45,37 +47,19 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.loading import look_in, own_search_path
 from emucoll.sim.causes.trail import Line
 
-MAX_BYTES, _MEMORY_SHARE = 8 * 2**30, 0.4
-"""The most memory that a run may use, and its share of what is free. A check makes two at once."""
 _TIMED_RUNS_PER_LIMIT = 4
 """A run that times lines goes on beside that of the target, so it gets only a part of that."""
 START_S = 1.0
 """About how long the process of a run takes to import emucoll."""
 _MAX_ATTEMPTS = 4
 """The attempts of a run that may each find further slow statements."""
-_DUMP_STACK = signal.SIGUSR2
-_POLL_S, _POLLS_PER_STATUS = 0.25, 4
+_POLLS_PER_STATUS = 4
 _IDLE_CPU_S = 0.02
 """The CPU time between two polls that answering a request for the status may explain."""
 _MAX_IDLE_POLLS = 80
 """How often in a row a run may be found without CPU time, before it counts as blocked."""
-_ANSWER_CPU_S = 5.0
-"""The CPU time in which a run has to answer a request to stop. A long call of C code does not."""
 _MIN_CPU_S = 3.0
 """The CPU time by which the process has imported emucoll, and so can be asked to stop."""
-_DUMPED_FRAME = re.compile(r'File "(.+)", line (\d+) in (.+)')
-
-
-def memory_limit_bytes() -> int:
-    """Return how much memory a sampled run may use."""
-    free_bytes = free_memory(read_machine())
-    limits = [MAX_BYTES]
-    if free_bytes is not None:
-        limits.append(int(_MEMORY_SHARE * free_bytes))
-    address_space, _ = resource.getrlimit(resource.RLIMIT_AS)  # `ulimit -v`
-    if address_space != resource.RLIM_INFINITY:
-        limits.append(address_space)
-    return min(limits)
 
 
 class SampledRun:
@@ -102,56 +86,89 @@ class SampledRun:
             spec=spec,
             n=n,
             max_cpu_s=max_cpu_s,
-            max_bytes=memory_limit_bytes() // (_TIMED_RUNS_PER_LIMIT if wanted_lines else 1),
+            max_bytes=int(memory_limit_bytes()) // (_TIMED_RUNS_PER_LIMIT if wanted_lines else 1),
             search_path=own_search_path(),
             wanted_lines=list(wanted_lines),
             skipping=skipping or Skipping(),
         )
         self._earlier_attempts_s = 0.0
-        self._start_process()
+        self._child = GuardedChild(partial(Helper, __name__))
 
-    def _start_process(self) -> None:
+    def _begin_attempt(self, request: Request) -> None:
         self._cpu_s = 0.0
         self._status = Status()
         self._observation: Observation | None = None
-        self._helper = Helper(__name__)
-
-    def _send_request(self, request: Request) -> None:
         with suppress(HarnessError):  # `wait` says why the process has ended
-            self._helper.send(json.loads(msgspec.json.encode(request)))
+            self._child.helper.send(json.loads(msgspec.json.encode(request)))
 
     def __enter__(self) -> Self:
-        self._send_request(self.request)
+        self._begin_attempt(self.request)
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._helper.kill()
-        self._helper.__exit__(None)
+        self._child.kill()
 
     def wait(self, should_go_on: Callable[[float, Status], bool]) -> Observation:
         """Return what the run shows until it ends, or until `should_go_on` returns False. That is
         called now and then with the run's CPU time and its latest status. Limits are on CPU time,
         so that other load on the machine does not change how far a run gets.
-
-        A run that mostly computes starts again and skips its slow statements. If it then fails,
-        it starts once more without skipping, to see whether the failure is real.
         """
-        observation, failure = self._wait_for_attempt(should_go_on), None
+        first = self._wait_with_skipping(should_go_on)
+        if first.error is None or not first.error.shared_globals:
+            return replace(first, cpu_s=self._earlier_attempts_s + self._last_attempt_s)
+        observation = first
+        run_spec = self.request.spec.sampled_run_spec(self.request.n)
+        if (again := with_own_globals(run_spec, first.error)) is not None:
+            self.request = replace(self.request, unshared_globals=again.unshared_globals)
+            self._start_again(self.request.skipping)
+            observation = self._wait_with_skipping(should_go_on)
+        is_doubtful = observation.error is not None and observation.error.shared_globals
+        if is_doubtful or observation.ending not in ("finished", "failed"):
+            observation = replace(first, ending="refused")
+        return replace(observation, cpu_s=self._earlier_attempts_s + self._last_attempt_s)
+
+    def _wait_with_skipping(self, should_go_on: Callable[[float, Status], bool]) -> Observation:
+        """Return the result of some attempts. A run that mostly computes starts again and skips
+        its slow statements. That shows how long the whole code would take, and if the time is left,
+        a last attempt skips nothing.
+        """
+        observation = self._wait_for_attempt(should_go_on)
         for attempt in count(2):
-            if observation.ending == "computes":
-                skipping = replace(observation.skipping, is_final=attempt == _MAX_ATTEMPTS)
-            elif observation.ending == "cannot-skip":
-                skipping, failure = Skipping(is_final=True), observation.error
-            else:
+            if observation.ending != "try-again":
                 break
-            self._earlier_attempts_s += observation.cpu_s
-            left_s = self.request.max_cpu_s - self._earlier_attempts_s
-            self.__exit__()
-            self._start_process()
-            self._send_request(replace(self.request, skipping=skipping, max_cpu_s=left_s))
+            skipping = observation.skipping
+            if attempt == _MAX_ATTEMPTS:
+                skipping = replace(skipping, is_final=True)
+            self._start_again(skipping)
             observation = self._wait_for_attempt(should_go_on)
-        cpu_s = self._earlier_attempts_s + observation.cpu_s
-        return replace(observation, cpu_s=cpu_s, failure_with_skipping=failure)
+        if self._whole_code_fits(observation):
+            self._start_again(Skipping(is_final=True))
+
+            def is_within_budget(cpu_s: float, status: Status) -> bool:
+                should_go_on(cpu_s, status)  # it shows the progress, but has a worse prediction
+                return cpu_s <= self.request.max_cpu_s
+
+            last = self._wait_for_attempt(is_within_budget)
+            if last.ending in ("finished", "failed"):
+                observation = last
+        return observation
+
+    @property
+    def _last_attempt_s(self) -> float:
+        return self._cpu_s if self._observation is None else self._observation.cpu_s
+
+    def _whole_code_fits(self, run: Observation) -> bool:
+        # A run that was told what to skip only adds a point to a fit.
+        if not (run.is_finished and run.skipping_ranks) or self.request.skipping.statements:
+            return False
+        left_s = self.request.max_cpu_s - self._earlier_attempts_s - run.cpu_s
+        return run.cpu_s + run.skipped_s < left_s
+
+    def _start_again(self, skipping: Skipping) -> None:
+        self._earlier_attempts_s += self._last_attempt_s
+        left_s = self.request.max_cpu_s - self._earlier_attempts_s
+        self._child.restart()
+        self._begin_attempt(replace(self.request, skipping=skipping, max_cpu_s=left_s))
 
     def _wait_for_attempt(self, should_go_on: Callable[[float, Status], bool]) -> Observation:
         def is_wanted() -> bool:
@@ -160,12 +177,14 @@ class SampledRun:
 
         try:
             if not self._receive_while(is_wanted):
-                self._signal(STOP)
-                deadline_cpu_s = self._cpu_s + _ANSWER_CPU_S
+                self._child.send_signal(STOP)
+                deadline_cpu_s = self._cpu_s + ANSWER_CPU_S
                 self._receive_while(lambda: self._cpu_s <= deadline_cpu_s)
             if self._observation is not None:
                 return self._observation
-            busy = self._dump_stack()  # it has not answered, so its stack is all that we can get
+            # It has not answered, so its stack is all that we can get.
+            lines = (Line(*frame) for frame in reversed(self._child.dump_stack()))
+            busy = tuple(line for line in lines if owner_of(line.file) is Owner.USER)
             return Observation(
                 n=self.request.n,
                 ending="stopped",
@@ -185,68 +204,33 @@ class SampledRun:
         idle_polls = 0
         for poll in count():
             if poll % _POLLS_PER_STATUS == 0:
-                self._signal(ASK)
-            while self._helper.has_output_within(_POLL_S):
-                received = self._helper.receive(timeout_s=60)
+                self._child.send_signal(ASK)
+            while self._child.helper.has_output_within(POLL_S):
+                received = self._child.helper.receive(timeout_s=60)
                 answer = msgspec.convert(received, Status | Observation, str_keys=True)
                 if isinstance(answer, Observation):
                     self._observation = answer
                     return True
                 self._status = answer
-            before_s = self._cpu_s
-            with suppress(OSError):  # the process has just ended
-                self._cpu_s = read_process_cpu_s(self._helper.pid)
+            before_s, self._cpu_s = self._cpu_s, self._child.cpu_s
             idle_polls = idle_polls + 1 if self._cpu_s - before_s < _IDLE_CPU_S else 0
             if idle_polls > _MAX_IDLE_POLLS or not is_wanted():
                 break
         return False
 
-    def _signal(self, number: int) -> None:
-        if self._helper.is_alive():
-            os.kill(self._helper.pid, number)
-
-    def _dump_stack(self) -> Stack:
-        """Return the user's lines of a process that is stuck in C code."""
-        start = len(self._helper.log(0))
-        self._signal(_DUMP_STACK)
-        deadline_cpu_s = self._cpu_s + _POLL_S
-        self._receive_while(lambda: self._cpu_s <= deadline_cpu_s)
-        frames = _DUMPED_FRAME.findall(self._helper.log(start).decode(errors="replace"))
-        lines = (Line(file, int(number), function) for file, number, function in reversed(frames))
-        return tuple(line for line in lines if owner_of(line.file) is Owner.USER)
-
-
-def _limit_memory(max_bytes: int) -> None:
-    """Keep one huge allocation, which no sample could interrupt, from exhausting the machine."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
-    # Libraries reserve much more than they use, so allow an extra GiB.
-    limit = psutil.Process().memory_info().data + max_bytes + 2**30
-    if soft == resource.RLIM_INFINITY or limit < soft:
-        resource.setrlimit(resource.RLIMIT_DATA, (limit, hard))
-    with suppress(OSError):  # if memory runs out all the same, this process is the one to end
-        Path("/proc/self/oom_score_adj").write_text("1000")
-
-
-def _end_with_parent() -> None:
-    """Let the kernel send SIGIO, which ends this process, when the other end of stdin is closed."""
-    fcntl.fcntl(0, fcntl.F_SETOWN, os.getpid())
-    fcntl.fcntl(0, fcntl.F_SETFL, fcntl.fcntl(0, fcntl.F_GETFL) | os.O_ASYNC)
-
 
 def _serve() -> NoReturn:
     """Simulate the request on stdin, and write its observation to stdout."""
-    init_helper()
+    init_guarded_child()
     request = msgspec.json.decode(sys.stdin.buffer.readline(), type=Request)
-    _end_with_parent()
     # The user's code may print, so answer on a copy of stdout and discard the original. While that
     # code runs, `os` has emulated functions, so keep the real `_exit`.
     answers = os.fdopen(os.dup(1), "wb")
     exit_at_once = os._exit
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     look_in(os.getcwd(), *request.search_path)
-    executed_statements = mark_at_import(statements_to_mark)
-    _limit_memory(request.max_bytes)
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
+    skipped = {statement[:3] for statement in request.skipping.statements}
+    executed_statements = mark_at_import(statements_to_mark, skipped)
 
     def send(answer: Status | Observation) -> None:
         answers.write(msgspec.json.encode(answer) + b"\n")
@@ -254,16 +238,24 @@ def _serve() -> NoReturn:
 
     def report(observation: Observation) -> NoReturn:
         try:
-            resource.setrlimit(resource.RLIMIT_DATA, (hard_limit, hard_limit))  # room to answer
             send(replace(observation, executed_statements=list(executed_statements)))
         finally:
             exit_at_once(0)
 
-    # On a busy machine, the signal often reaches an idle thread of a library, which has no stack.
-    faulthandler.register(_DUMP_STACK, all_threads=True)
-    if request.wanted_lines:
-        time_ranks(request, report)
-    SampledSimulation(request, report, send).run()
+    simulation = None if request.wanted_lines else SampledSimulation(request, report, send)
+
+    def end_at_limit(error: OverLimit) -> NoReturn:
+        ending: Ending = "out-of-memory" if error.limit == error.MEMORY else "stopped"
+        if simulation is not None:
+            simulation.end(ending)
+        report(Observation(n=request.n, ending=ending, cpu_s=process_time()))
+
+    # The profile stops a run that only times lines, since it wants those that are done by then.
+    max_cpu_s = math.inf if simulation is None else request.max_cpu_s - process_time()
+    with ending_with_parent(), guarded(max_cpu_s, request.max_bytes, end_at_limit):
+        if simulation is None:
+            time_ranks(request, report)
+        simulation.run()
 
 
 if __name__ == "__main__":

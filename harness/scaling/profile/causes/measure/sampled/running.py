@@ -27,8 +27,3 @@ def running_rank(run: KnowsRunningRank | None, n: int) -> int | None:
         return run.running_rank()
     dry_run = DryRun.current
     return dry_run.running_rank if dry_run is not None and dry_run.nranks == n else None
-
-
-def progress_of(run: VirtualRun | None) -> tuple[int, int]:
-    """Return a value that changes whenever a rank of a simulation communicates or waits."""
-    return (0, 0) if run is None else (run.loop.events, run.trace.requests)

@@ -1,6 +1,6 @@
 """One sampled simulation. It ends its process, since freeing its ranks would take many seconds."""
 
-import resource
+import random
 import signal
 import sys
 from collections import Counter, defaultdict
@@ -17,20 +17,21 @@ import numpy as np
 from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.dry_run import DryRun, allow_long_turns
 from emucoll.collectives.script import Script
-from emucoll.errors import Deadlock, EmucollError, TooManyEvents
+from emucoll.errors import Deadlock, EmucollError, OverLimit, TooManyEvents
+from emucoll.guard import Guard, stop_if_out_of_memory
 from emucoll.harness.exit_codes import exit_code_for_error
 from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.results.program import ProgramCall
-from emucoll.harness.results.schema import RunError
 from emucoll.harness.results.work import sum_work
 from emucoll.harness.runtime.failure.errors import explain_failure
-from emucoll.harness.runtime.processes.usage import peak_data_bytes, peak_rss_bytes, rss_bytes
+from emucoll.harness.runtime.processes.usage import peak_rss_bytes, rss_bytes
 from emucoll.harness.runtime.ranks.program import ProgramRanks, describe_site
 from emucoll.harness.runtime.simulation.progress import describe_places
 from emucoll.harness.runtime.simulation.run import describe_store
 from emucoll.harness.runtime.simulation.strategy import is_vectorized
 from emucoll.harness.runtime.simulation.times import count_work, time_allgather
 from emucoll.harness.runtime.simulation.vectorized_peers import VectorizedPeers
+from emucoll.harness.runtime.statement_marks import set_guard
 from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.scaling.profile.causes.measure.key_writes import CollisionLog
 from emucoll.harness.scaling.profile.causes.measure.sampled.longest_chain import (
@@ -44,7 +45,8 @@ from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
     MemoryOfRank,
     Observation,
     Request,
-    SlowStack,
+    SkippedStatement,
+    Skipping,
     Stack,
     StackActivity,
     Status,
@@ -53,14 +55,10 @@ from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
 )
 from emucoll.harness.scaling.profile.causes.measure.sampled.running import (
     KnowsRunningRank,
-    progress_of,
     running_rank,
 )
 from emucoll.harness.scaling.profile.causes.measure.sampled.samplers import CpuSampler, Timeline
-from emucoll.harness.scaling.profile.causes.measure.sampled.skip_search import (
-    find_skippable,
-    install,
-)
+from emucoll.harness.scaling.profile.causes.measure.sampled.skip_search import find_skippable
 from emucoll.harness.scaling.profile.causes.measure.sampled.skipping import Skipper
 from emucoll.harness.scaling.profile.causes.users_lines import (
     Owner,
@@ -71,7 +69,6 @@ from emucoll.harness.scaling.profile.causes.users_lines import (
     users_stack,
 )
 from emucoll.harness.scaling.profile.simulate import setting_of
-from emucoll.harness.scaling.profile.size_runs import is_timeout_or_limit
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.resolved import resolve
 from emucoll.net.base import Channel
@@ -94,11 +91,12 @@ _WAITING_POLL_S = 0.1
 _NOTICEABLE_TURN_S = 1.0
 _MIN_ALLOCATED_BYTES = 16 * 2**20
 """What the process must grow by between two readings, for one rank to be the cause."""
-_NEAR_LIMIT_BYTES = 256 * 2**20
 _MIN_SLOW_S = 2.0
 """The computation of all ranks from which on another attempt is worth starting a process."""
 _MIN_SLOW_SHARE = 0.05
 """The share of that computation from which on a stack is slow."""
+_SEEDED_RANKS = 2
+"""They skip nothing, like the first and the last rank. Each may compute for half a minute."""
 _Divide: TypeAlias = Callable[[Stack], list[tuple[Stack, float]]]
 """Returns the stacks that have really taken the time of a charged one, each with its share."""
 
@@ -138,7 +136,6 @@ class _Run(KnowsRunningRank):
     skipper: Skipper
     on_first_fault: Callable[[], None]
     on_end: Callable[[], NoReturn]
-    on_lack_of_memory: Callable[[], NoReturn]
     shared: _SampledShared | None = None
     batch_stacks: dict[tuple[int, Op, bytes], Stack]
     """The calls whose batches are on their way to the store, by rank, operation and first key."""
@@ -184,12 +181,6 @@ class _Run(KnowsRunningRank):
         super()._note_standstill(error)
         self.on_end()
 
-    def rank_failed(self, rank: Rank, error: BaseException) -> None:
-        """See VirtualRun. A lack of memory is this machine's, and no failure of the rank."""
-        if isinstance(error, MemoryError):
-            self.on_lack_of_memory()
-        super().rank_failed(rank, error)
-
 
 class SampledSimulation:
     """Simulates a request, and hands its observation to `report` however it ends."""
@@ -205,17 +196,14 @@ class SampledSimulation:
         """Whether the profile has begun to follow this run, and would stop it if necessary."""
         self._is_in_handler = self._is_status_due = self._is_stopping = self._has_ended = False
         self._skipping = request.skipping
-        if self._skipping.new:
-            signal.signal(STOP, lambda *_: report(Observation(n=request.n, ending="stopped")))
-            self._examine_slow_stacks()
         self._sampler = CpuSampler(self._note_sample, self._note_memory)
         self._skipper = self._make_skipper()
+        set_guard(self._skipper)
         self._began_s = process_time()
-        self._unexamined_s: dict[Stack, float] = defaultdict(float)
-        """The computation of all ranks that another attempt might skip."""
-        self._examined_functions = {
-            (stack[-1].file, stack[-1].function) for stack, _ in self._skipping.examined
-        }
+        self._unskipped_s: dict[Stack, float] = defaultdict(float)
+        """The computation of all ranks outside of the skipped statements."""
+        self._skippable: dict[Stack, list[SkippedStatement]] = {}
+        """The statements that would spare ranks each of those stacks, once it was examined."""
         self._run: _Run | None = None
         self._collisions = CollisionLog()
         self._computed_s: dict[Stack, dict[int, float]] = defaultdict(lambda: defaultdict(float))
@@ -231,24 +219,14 @@ class SampledSimulation:
         self._held_bytes: Counter[int] = Counter()
         self._peak_bytes: Counter[int] = Counter()
 
-    def _examine_slow_stacks(self) -> None:
-        request, known = self._request, self._skipping
-        stacks = [stack for stack, _ in known.new]
-        self._skipping = msgspec.structs.replace(
-            known,
-            statements=find_skippable(request.spec, request.n, known.statements, stacks),
-            examined=[*known.examined, *known.new],
-            new=[],
-        )
-
     def _make_skipper(self) -> Skipper:
-        busiest = (rank for _, rank in self._skipping.examined)
+        n, generator = self._request.n, random.Random(self._request.spec.seed)
+        seeded = [generator.randrange(n) for _ in range(_SEEDED_RANKS)]
         return Skipper(
             self._skipping.statements,
             self._running_rank,
-            lambda: progress_of(self._run),
             partial(self._charge, is_timed=True),
-            probed_ranks={*busiest, self._request.n - 1},
+            chosen_ranks={0, n - 1, *seeded, *self._skipping.slow_ranks},
         )
 
     def _running_rank(self) -> int | None:
@@ -264,11 +242,12 @@ class SampledSimulation:
         is_loaded = False
         try:
             cluster = find_cluster(profile.cluster, profile.target)
-            spec = profile.sampled_run_spec(self._request.n)
+            spec = msgspec.structs.replace(
+                profile.sampled_run_spec(self._request.n),
+                unshared_globals=self._request.unshared_globals,
+            )
             resolved = resolve(spec)
             is_loaded = True
-            if self._skipping.examined:
-                install(self._skipping.statements, self._skipper)
             with allow_long_turns(2 * self._request.max_cpu_s):
                 validate_run(resolved)
             setting = replace(setting_of(spec, cluster), limits=cluster.limits)
@@ -285,18 +264,17 @@ class SampledSimulation:
             run.trace.on_store_request = self._collisions.note
             run.batch_stacks, run.trace.on_store_batch = {}, run.note_batch
             run.on_end = self._end_with_outcome
-            run.on_lack_of_memory = partial(self._end, "out-of-memory")
             run.timeline = Timeline(run.loop, self._is_polling)
             self._run = run
             run.run()
-        except MemoryError:
-            self._end("out-of-memory")
+        except OverLimit:  # one rank has computed for twice the budget, or is blocked
+            self.end("stopped")
         except EmucollError as error:
             # The profile has loaded the same code, so an error in loading is not the job's.
             is_emucolls_fault = isinstance(error, TooManyEvents) or not is_loaded
             ending: Ending = "refused" if is_emucolls_fault else "failed"
             exit_code = exit_code_for_error(error)
-            self._end(ending, error=error_from_exception(error), exit_code=exit_code)
+            self.end(ending, error=error_from_exception(error), exit_code=exit_code)
         self._end_with_outcome()
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
@@ -309,14 +287,16 @@ class SampledSimulation:
         self._is_in_handler = True
         try:
             self._sampler.sample(frame)
+            assert Guard.current is not None
+            Guard.current.sample(frame)  # this handler has replaced the guard's own
             if self._is_stopping:
-                self._end("stopped")
+                self.end("stopped")
             if self._is_status_due:
                 self._is_status_due = False
                 with self._sampler.paused():
                     self._send_status(self._status())
-        except MemoryError:
-            self._end("out-of-memory")
+        except MemoryError as error:
+            stop_if_out_of_memory(error)
         except RecursionError:  # the user's code is about to meet that limit by itself
             pass
         finally:
@@ -374,26 +354,38 @@ class SampledSimulation:
             self._skipper.note_sample(stack, seconds)
             return
         self._charge(stack, seconds, is_timed=False)
-        if (stack[-1].file, stack[-1].function) not in self._examined_functions:
-            self._unexamined_s[stack] += seconds
+        if self._skipping.is_final:
+            return
+        self._unskipped_s[stack] += seconds
+        is_slow = self._unskipped_s[stack] > _MIN_SLOW_SHARE * _MIN_SLOW_S
+        if is_slow and stack not in self._skippable:
+            with self._sampler.paused():  # the rank's frames are still below this signal handler
+                self._skippable[stack] = find_skippable(sys._getframe())
 
     def _end_if_worth_skipping(self) -> None:
-        """Ask for another attempt once computation has taken more time than all that would have to
-        be repeated. That at most doubles the time of a run in which nothing can be skipped.
+        """Ask for another attempt once skippable computation has taken more time than all that
+        would have to be repeated.
         """
-        computing_s = sum(self._unexamined_s.values())
-        other_s = process_time() - self._began_s - computing_s
-        if self._skipping.is_final or computing_s < max(_MIN_SLOW_S, other_s):
+        slow_s = {stack: self._unskipped_s[stack] for stack in self._skippable}
+        skippable_s = sum(seconds for stack, seconds in slow_s.items() if self._skippable[stack])
+        other_s = process_time() - self._began_s - sum(self._unskipped_s.values())
+        # Skipping gains little if most of the computation remains.
+        if skippable_s < max(_MIN_SLOW_S, other_s, sum(slow_s.values()) - skippable_s):
             return
-        slow = []
-        for stack, seconds in Counter(self._unexamined_s).most_common():
+        statements, ranks = list(self._skipping.statements), list(self._skipping.slow_ranks)
+        for stack, seconds in slow_s.items():
             by_rank = self._computed_s.get(stack)
-            if by_rank and seconds > _MIN_SLOW_SHARE * computing_s:
-                busiest = max(by_rank, key=by_rank.__getitem__)
-                slow.append(SlowStack(self._sampler.refined(stack), busiest))
-        if slow:
-            self._skipping = msgspec.structs.replace(self._skipping, new=slow)
-            self._end("computes")
+            if by_rank and self._skippable[stack] and seconds > _MIN_SLOW_SHARE * skippable_s:
+                statements += self._skippable[stack]
+                ranks.append(max(by_rank, key=by_rank.__getitem__))
+        # One statement may be slow itself, and need the result of another. Then it sorts last.
+        distinct = {statement[:4]: statement for statement in sorted(statements)}
+        if (merged := list(distinct.values())) != self._skipping.statements:
+            self._try_again(Skipping(statements=merged, slow_ranks=ranks))
+
+    def _try_again(self, skipping: Skipping) -> NoReturn:
+        self._skipping = skipping
+        self.end("try-again")
 
     def _charge(self, stack: Stack, seconds: float, is_timed: bool) -> None:
         run, rank = self._run, self._running_rank()
@@ -417,46 +409,33 @@ class SampledSimulation:
             run.networks[rank].cpu.spend(run.loop.now, seconds)
 
     def _note_memory(self, stack: Stack, used_bytes: int, growth_bytes: int) -> None:
-        """Attribute a large change of memory to the running rank, and enforce the run's limits."""
+        """Attribute a large change of memory to the running rank, and review the run."""
         rank = self._run.running_rank() if self._run is not None and stack else None
         if rank is not None and abs(growth_bytes) > _MIN_ALLOCATED_BYTES:
             self._allocated_bytes[rank][stack] += max(0, growth_bytes)
             self._held_bytes[rank] += growth_bytes
             self._peak_bytes[rank] = max(self._peak_bytes[rank], self._held_bytes[rank])
-        self._enforce_limits(used_bytes)
-
-    def _enforce_limits(self, used_bytes: int) -> None:
-        if used_bytes > self._request.max_bytes:
-            self._end("out-of-memory")
         if used_bytes > self._request.soft_limit_bytes:
             self._wait_until_watched()
-        if process_time() > self._request.max_cpu_s:
-            self._end("stopped")
-        if self._skipper.has_side_effect:
-            self._end("cannot-skip")
         self._end_if_worth_skipping()
 
     def _end_with_outcome(self) -> NoReturn:
         assert self._run is not None
         self._has_ended = True
         if self._run.outcome.trouble is None:
+            self._review_skipping()
             work = sum_work(report.work for report in self._run.outcome.finished.values())
             # The number of polls depends on how long the sampled computation has taken.
             is_steady = not any(site.retries or site.is_background for site in self._calls())
-            self._end(
+            self.end(
                 "finished",
                 counts=count_work(self._run.resolved, work) if is_steady else {},
                 allgather_s=time_allgather(self._run),
                 allgather_at_once_s=self._time_allgather_at_once(),
                 store_content=describe_store(self._run),
             )
-        # A MemoryError in the store reaches the ranks as a closed connection, and the user's code
-        # may turn one into any other error. So any failure near the limit counts as out of memory.
-        limit_bytes, _ = resource.getrlimit(resource.RLIMIT_DATA)
-        if 0 < limit_bytes < peak_data_bytes() + _NEAR_LIMIT_BYTES:
-            self._end("out-of-memory")
         error, exit_code = explain_failure(self._run.spec, self._run.outcome)
-        self._end("failed", error=error, exit_code=exit_code)
+        self.end("failed", error=error, exit_code=exit_code)
 
     def _time_allgather_at_once(self) -> float | None:
         assert self._run is not None
@@ -478,20 +457,20 @@ class SampledSimulation:
         ]
         return longest_chain_s(self._script, computations)
 
-    def _may_be_due_to_skipping(self, ending: Ending, error: RunError | None) -> bool:
-        skipper = self._skipper
-        if skipper.has_side_effect:
-            return True
-        if ending != "failed" or error is None or not skipper.skipping_ranks:
-            return False
-        return not (skipper.has_raised or is_timeout_or_limit(error))
+    def _review_skipping(self) -> None:
+        """Ask for another attempt if a run has finished, but may owe that to skipping."""
+        skipper, known = self._skipper, self._skipping
+        if skipper.has_raised and skipper.skipping_ranks:
+            # Something has handled the exception, which the other ranks have not even raised.
+            self._try_again(Skipping(is_final=True))
+        if (ranks := skipper.ranks_at_untimed()) and not known.is_final:
+            self._try_again(msgspec.structs.replace(known, slow_ranks=known.slow_ranks + ranks))
 
-    def _end(self, ending: Ending, **fields: Any) -> NoReturn:
+    def end(self, ending: Ending, **fields: Any) -> NoReturn:
+        """Report what the run has shown."""
         self._has_ended = True
         sys.settrace(None)
         skipper = self._skipper
-        if self._may_be_due_to_skipping(ending, fields.get("error")):
-            ending = "cannot-skip"
         skipper.charge_unfinished()
         timeline = None if self._run is None else self._run.timeline
         reached_s, times = timeline.finish(ending == "failed") if timeline else (0.0, [])
@@ -520,6 +499,7 @@ class SampledSimulation:
             skipping=self._skipping,
             timed_ranks=skipper.timed_ranks,
             skipping_ranks=len(skipper.skipping_ranks),
+            skipped_s=skipper.skipped_s,
             calls=self._calls(),
             collisions=self._collisions.collisions(has_finished=ending == "finished"),
             memory=memory,
@@ -544,8 +524,9 @@ def _busiest_ranks(
     busiest = []
     for line, by_rank in by_line.items():
         rank = max(by_rank, key=by_rank.__getitem__)
-        is_alone = by_rank[rank] > 0.9 * sum(by_rank.values())
-        busiest.append(BusiestRank(stacks[line], rank, by_rank[rank], is_alone))
+        all_ranks_s = sum(by_rank.values())
+        is_alone = by_rank[rank] > 0.9 * all_ranks_s
+        busiest.append(BusiestRank(stacks[line], rank, by_rank[rank], is_alone, all_ranks_s))
     return busiest
 
 

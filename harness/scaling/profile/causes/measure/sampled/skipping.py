@@ -1,13 +1,12 @@
 """Lets most ranks skip statements that are too slow for all of them to execute.
 
-The first rank that reaches such a statement executes it and is timed. The others are charged that
-time. Ranks may differ, so a few more are probed: they execute the statement until it is clear
-whether they are much slower or much faster. The idea is that of FACT and PHANTOM (Zhai et al., SC
-2009 and PPoPP 2010). `skip_search` chooses the statements.
+A few chosen ranks, and the first to reach such a statement, execute everything and are timed. The
+others are charged that time. Ranks may differ, so a few more are probed: they execute the statement
+until it is clear whether they are much slower or much faster. The idea is that of FACT and PHANTOM
+(Zhai et al., SC 2009 and PPoPP 2010). `skip_search` chooses the statements.
 """
 
 import dis
-import os
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
@@ -30,8 +29,6 @@ _PROBE_STEP = 4
 """The second rank to arrive is probed, then the eighth, the 32nd and so on."""
 _OTHER_KIND = 2.0
 """A rank that takes so many times as long is of another kind. Noise stays below that."""
-_WRITING_EVENTS = {"os.mkdir", "os.rename", "os.remove", "os.link", "os.symlink", "os.truncate"}
-_STARTING_EVENTS = {"subprocess.Popen", "os.system"}
 
 
 class _Role(Enum):
@@ -62,6 +59,7 @@ class _Timings:
     stack: Stack = ()
     """The calls that have led to its first execution."""
     arrivals: int = 0
+    first_rank: int = 0
     next_probe: int = 2
     seconds: list[float] = field(default_factory=list)
     """The time of a rank's first execution, of its second, and so on."""
@@ -74,7 +72,6 @@ class _Execution:
     state: _RankState
     timings: _Timings
     index: int
-    progress: object
     frame: FrameType
     began_s: float
     depth: int = 0
@@ -96,27 +93,23 @@ class Skipper:
         self,
         statements: Sequence[SkippedStatement],
         running_rank: Callable[[], int | None],
-        progress: Callable[[], object],
         charge: Callable[[Stack, float], None] = lambda stack, seconds: None,
-        probed_ranks: Collection[int] = (),
-        skips_all: bool = False,
+        chosen_ranks: Collection[int] = (),
     ) -> None:
-        """`progress` returns a value that changes whenever a rank communicates or waits. `charge`
-        lets the running rank compute for some seconds.
-        """
-        self._statements, self._probed_ranks = statements, probed_ranks
-        self._running_rank, self._progress, self._charge = running_rank, progress, charge
-        self._skips_all = skips_all
+        """`charge` lets the running rank compute for some seconds."""
+        self._statements, self._chosen_ranks = statements, chosen_ranks
+        self._running_rank, self._charge = running_rank, charge
+        self._numbers = {statement[:4]: number for number, statement in enumerate(statements)}
         self._timings = [_Timings() for _ in statements]
         self._ranks: dict[int, _RankState] = {}
         self._execution: _Execution | None = None
         self._is_rising = False
         """Whether the latest probe was much slower than the ranks before it."""
         self.skipping_ranks: set[int] = set()
-        self.has_side_effect = False
-        """Whether a timed statement has communicated, waited or written a file."""
+        self.skipped_s = 0.0
+        """The time that these ranks were charged."""
         self.has_raised = False
-        """Whether a statement has raised an exception in a rank that had skipped nothing."""
+        """Whether a statement has raised an exception."""
 
     @property
     def is_timing(self) -> bool:
@@ -133,32 +126,40 @@ class Skipper:
         """The ranks that have executed all statements that they have reached."""
         return sorted(self._ranks.keys() - self.skipping_ranks)
 
-    def has_reached(self, number: int) -> bool:
-        """Return whether any rank has come to a statement."""
-        return self._timings[number].arrivals > 0
+    def ranks_at_untimed(self) -> list[int]:
+        """Return a rank for each statement that all ranks have skipped which came to it."""
+        return [each.first_rank for each in self._timings if each.arrivals and not each.seconds]
 
-    def enter(self, number: int) -> bool:
+    def enter(self, line: int, column: int) -> bool:
         """Return whether the running rank is to execute a statement. If not, charge it."""
         if self._execution is not None:
             self._execution.depth += 1
             return True
-        if (rank := self._running_rank()) is None:
+        frame, rank = sys._getframe(1), self._running_rank()
+        stack = users_stack(frame)
+        number = self._numbers.get((frame.f_code.co_filename, line, column, stack[:-1]))
+        if rank is None or number is None:
             return True
-        timings = self._timings[number]
-        state = self._ranks.get(rank)
+        state, timings = self._ranks.get(rank), self._timings[number]
+        if state is None and not self._statements[number].is_slow:
+            return True  # the rank has skipped nothing that this needs, and may yet be timed
         if state is None or not state.executions[number]:
             state = self._note_arrival(rank, number)
         index = state.executions[number]
         state.executions[number] = index + 1
         if state.role is _Role.SKIPPING:
-            self.skipping_ranks.add(rank)
-            if timings.seconds:
-                self._charge(timings.stack, timings.seconds[min(index, len(timings.seconds) - 1)])
+            self._skip(rank, timings, index)
             return False
-        frame = sys._getframe(1)
-        timings.stack = timings.stack or users_stack(frame)
-        self._execution = _Execution(state, timings, index, self._progress(), frame, thread_time())
+        timings.stack = stack
+        self._execution = _Execution(state, timings, index, frame, thread_time())
         return True
+
+    def _skip(self, rank: int, timings: _Timings, index: int) -> None:
+        self.skipping_ranks.add(rank)
+        if timings.seconds:
+            seconds = timings.seconds[min(index, len(timings.seconds) - 1)]
+            self.skipped_s += seconds
+            self._charge(timings.stack, seconds)
 
     def _note_arrival(self, rank: int, number: int) -> _RankState:
         """Give a rank its role when it comes to a statement for the first time."""
@@ -168,11 +169,13 @@ class Skipper:
         if is_probed:
             timings.next_probe *= _PROBE_STEP
         if rank not in self._ranks:
-            is_probed = (is_probed or rank in self._probed_ranks) and not self._skips_all
             role = _Role.PROBED if is_probed else _Role.SKIPPING
             self._ranks[rank] = _RankState(role, [0] * len(self._statements))
         state = self._ranks[rank]
-        if timings.arrivals == 1 and self._statements[number].is_slow and not self._skips_all:
+        if timings.arrivals == 1:
+            timings.first_rank = rank
+        # A rank that has skipped a statement lacks its results for the next one.
+        if rank in (timings.first_rank, *self._chosen_ranks) and rank not in self.skipping_ranks:
             state.role = _Role.TIMED
         return state
 
@@ -189,13 +192,11 @@ class Skipper:
             return False
         seconds, self._execution = self.running_s, None
         state, timings, rank = execution.state, execution.timings, self._running_rank()
-        self.has_side_effect |= execution.progress != self._progress()
         if error_type is _ProbeEnded and rank is not None:
             state.role = _Role.SKIPPING
-            self.skipping_ranks.add(rank)
-            self._charge(timings.stack, timings.seconds[execution.index])
+            self._skip(rank, timings, execution.index)
             return True
-        self.has_raised = error_type is not None and rank not in self.skipping_ranks
+        self.has_raised |= error_type is not None
         self._charge(timings.stack, seconds)
         state.spent_s += seconds
         if execution.index < len(timings.seconds):
@@ -224,16 +225,6 @@ class Skipper:
         known_s = execution.timings.seconds[execution.index : execution.index + 1]
         if known_s and min(self.running_s, known_s[0]) > _PROBE_S and _can_catch(execution.frame):
             raise _ProbeEnded
-
-    def note_event(self, event: str, arguments: tuple[object, ...]) -> None:
-        """An audit hook. Other ranks may need the files that a statement writes."""
-        if self._execution is None:
-            return
-        if event == "open":
-            flags = arguments[2]
-            self.has_side_effect |= isinstance(flags, int) and flags & os.O_ACCMODE != os.O_RDONLY
-        elif event in _WRITING_EVENTS or event in _STARTING_EVENTS:
-            self.has_side_effect = True
 
     def charge_unfinished(self) -> None:
         """Charge a statement in which the run is stopped with its time so far."""

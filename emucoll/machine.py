@@ -3,7 +3,7 @@
 Nothing is changed and nothing raises: what is absent, unreadable or unlimited is None. Of nested
 cgroups, v1 and v2, the level with the least room left is reported.
 
-This module must not know what a run needs: `limits` compares the two.
+This module must not know what a run needs: the preflight compares the two.
 """
 
 import os
@@ -130,6 +130,20 @@ def read_machine(root: Path = Path("/")) -> Machine:
         cgroup_memory_used_bytes=memory_used,
         cgroup_pids_limit=pids_limit,
         cgroup_pids_used=pids_used,
+    )
+
+
+def least_room(*limits_and_use: tuple[int | None, int | None]) -> int | None:
+    """Return the least room that any of the known limits leaves."""
+    rooms = [limit - (used or 0) for limit, used in limits_and_use if limit is not None]
+    return min(rooms, default=None)
+
+
+def free_memory(machine: Machine) -> int | None:
+    """Return the bytes that new processes can use, if that is known."""
+    return least_room(
+        (machine.memory_available_bytes, 0),
+        (machine.cgroup_memory_limit_bytes, machine.cgroup_memory_used_bytes),
     )
 
 

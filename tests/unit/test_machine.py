@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.runtime.preflight.machine import Machine, read_machine
+from emucoll.machine import Machine, read_machine
 
 LIMITS = """\
 Limit                     Soft Limit           Hard Limit           Units

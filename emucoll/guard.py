@@ -1,0 +1,241 @@
+"""Limits the CPU time and the memory of the user's code in this process, and finds the line that
+has used them up.
+
+All ranks of a simulation share one process, so a table that is harmless in a real rank can fill the
+machine. A timer therefore samples the process and stops it in an orderly way. The kernel refuses a
+single allocation beyond the limit, which no sample could interrupt.
+"""
+
+import math
+import os
+import resource
+import signal
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import Context
+from functools import cache, lru_cache
+from itertools import takewhile
+from time import monotonic, process_time
+from traceback import walk_stack, walk_tb
+from types import FrameType
+from typing import ClassVar, NoReturn
+
+from emucoll.errors import OverLimit, UsageError
+from emucoll.machine import free_memory, read_machine
+from emucoll.source_files import is_own_file, is_users_file, name_line
+
+MEMORY_VARIABLE = "EMUCOLL_MEMORY_GIB"
+"""Replaces the limit on the memory of a simulation."""
+MAX_BYTES = 8 * 2**30
+"""98,304 ranks without data of their own need about a quarter of this."""
+MAX_CPU_S = 3600.0
+"""The limit where there is no budget. A simulation of 98,304 ranks takes a minute or two."""
+_SHARE_OF_FREE = 0.8
+"""The share of the free memory that all processes of a command may take together."""
+_RESERVED_SHARE = 0.1
+"""A simulation that grows also stops when no more than this share is left, whoever has the rest."""
+_STOP_SHARE = 0.95
+"""The share of the limit at which a sample stops the process, so that it stays within the limit."""
+_RESERVE_STEP_BYTES = 64 * 2**20
+"""The growth after which the free memory is read again, which takes a millisecond."""
+_INTERVAL_S, _LAST_SAMPLES = 0.02, 50
+"""Most samples land in the simulator, so it takes some to find the user's line."""
+_MAX_CAUSES = 10
+"""A chain of exceptions can be a cycle."""
+
+
+def memory_limit_bytes(processes: int = 2, cap_bytes: float = MAX_BYTES) -> float:
+    """Return how much memory each of so many processes may use. Even a single simulation gets only
+    half, since a check or a profile makes two at once. Raises UsageError.
+    """
+    if text := os.environ.get(MEMORY_VARIABLE):
+        try:
+            if 0 < float(text) < math.inf:
+                return float(text) * 2**30
+        except ValueError:
+            pass
+        raise UsageError(f"{MEMORY_VARIABLE} is {text!r}: expected a number of GiB, such as 16")
+    address_space, _ = resource.getrlimit(resource.RLIMIT_AS)  # `ulimit -v`
+    if address_space != resource.RLIM_INFINITY:
+        cap_bytes = min(cap_bytes, address_space)
+    return min(cap_bytes, _SHARE_OF_FREE * _recent_free_bytes(int(monotonic())) / max(2, processes))
+
+
+def _free_bytes() -> float:
+    free_bytes = free_memory(read_machine())
+    return math.inf if free_bytes is None else free_bytes
+
+
+@lru_cache(maxsize=1)
+def _recent_free_bytes(_second: int) -> float:
+    """A search for faults makes hundreds of simulations in a second."""
+    return _free_bytes()
+
+
+def _used_bytes() -> tuple[int, int]:
+    """Return the resident memory of this process, and what counts towards its RLIMIT_DATA."""
+    with open("/proc/self/statm", "rb") as file:
+        _, resident, _, _, _, data, _ = map(int, file.read().split())
+    return resident * resource.getpagesize(), data * resource.getpagesize()
+
+
+@cache
+def _ownership(file: str) -> int:
+    return is_own_file(file) + (is_users_file(file) and not file.startswith("<"))
+
+
+def users_line(places: Iterable[tuple[str, int]]) -> str:
+    """Return the first of these places that is in the user's own code, or else in a package."""
+    place = max(places, key=lambda place: _ownership(place[0]), default=("<none>", 0))
+    return name_line(place) if _ownership(place[0]) else ""
+
+
+def _most_common(amounts: Counter[str]) -> str:
+    return max(+amounts, key=amounts.__getitem__, default="")
+
+
+def over_cpu_limit(max_cpu_s: float, line: str) -> OverLimit:
+    """Return the error for a simulation that has used up its CPU time."""
+    return OverLimit(f"did not finish in {max_cpu_s:.3g} s of CPU time", line, OverLimit.CPU)
+
+
+class Guard:
+    """The limits of the code that is running in this process."""
+
+    current: ClassVar["Guard | None"] = None
+
+    def __init__(
+        self, max_cpu_s: float, max_bytes: float, on_limit: Callable[[OverLimit], NoReturn] | None
+    ) -> None:
+        """See `guarded`."""
+        self._max_cpu_s, self._max_bytes, self._on_limit = max_cpu_s, max_bytes, on_limit
+        self._began_s = process_time()
+        self._rss_bytes, data_bytes = _used_bytes()
+        # A process that is large already has other work, which is not the simulation's.
+        self._others_bytes = self._rss_bytes if 2 * self._rss_bytes > max_bytes else 0
+        self._reserve_read_at_bytes = self._rss_bytes
+        self._reserve_bytes = _RESERVED_SHARE * _recent_free_bytes(int(monotonic()))
+        self._max_data_bytes = data_bytes + max_bytes * (1 + _RESERVED_SHARE)
+        """Libraries reserve more than they use, and the samples should come first."""
+        self._callers = {frame for frame, _ in walk_stack(sys._getframe())}
+        self._last_lines: Counter[str] = Counter()
+        self._growth_bytes: Counter[str] = Counter()
+        self._earlier_rlimit = resource.getrlimit(resource.RLIMIT_DATA)
+        self.error: OverLimit | None = None
+        """Why the code was stopped."""
+
+    @contextmanager
+    def in_force(self) -> Iterator[None]:
+        """Set the kernel's limit and the timer for the time of a block."""
+        with ExitStack() as undo:
+            soft, hard = self._earlier_rlimit
+            if self._max_data_bytes < (math.inf if soft == resource.RLIM_INFINITY else soft):
+                resource.setrlimit(resource.RLIMIT_DATA, (int(self._max_data_bytes), hard))
+                undo.callback(resource.setrlimit, resource.RLIMIT_DATA, self._earlier_rlimit)
+            if not any(signal.getitimer(signal.ITIMER_PROF)):  # or else a profiler has that timer
+                handler = signal.signal(signal.SIGPROF, lambda _, frame: self.sample(frame))
+                undo.callback(signal.signal, signal.SIGPROF, handler)
+                signal.siginterrupt(signal.SIGPROF, False)  # native code may not expect EINTR
+                signal.setitimer(signal.ITIMER_PROF, _INTERVAL_S, _INTERVAL_S)
+                undo.callback(signal.setitimer, signal.ITIMER_PROF, 0)
+            Guard.current = self
+            undo.callback(setattr, Guard, "current", None)
+            yield
+
+    def sample(self, frame: FrameType | None) -> None:
+        """Note the running line, and stop the code if it has reached a limit."""
+        if self.error is None:
+            self._sample(frame)
+        elif frame is not None and is_own_file(frame.f_code.co_filename):
+            self._stop(self.error)  # the user's code has swallowed the exception
+
+    def _innermost_line(self, frames: Iterable[tuple[FrameType, int]]) -> str:
+        within = takewhile(lambda entry: entry[0] not in self._callers, frames)
+        # The jump at the end of a loop may belong to no line.
+        return users_line((frame.f_code.co_filename, line) for frame, line in within if line)
+
+    def _sample(self, frame: FrameType | None) -> None:
+        before_bytes, left_s = self._rss_bytes, self._max_cpu_s - process_time() + self._began_s
+        self._rss_bytes, _ = Context().run(_used_bytes)  # within a rank, files are emulated
+        is_near_end = left_s < _LAST_SAMPLES * _INTERVAL_S
+        # Most samples need no line, and so add next to nothing to the times that a profile takes.
+        is_wanted = is_near_end or self._rss_bytes > before_bytes
+        if is_wanted and (line := self._innermost_line(walk_stack(frame))):
+            self._last_lines[line] += is_near_end
+            self._growth_bytes[line] += self._rss_bytes - before_bytes
+        if self._rss_bytes - self._others_bytes > _STOP_SHARE * self._max_bytes:
+            self.stop_for_memory()
+        has_grown = self._rss_bytes > self._reserve_read_at_bytes + _RESERVE_STEP_BYTES
+        if has_grown and self._max_bytes < math.inf:
+            self._reserve_read_at_bytes = self._rss_bytes
+            if Context().run(_free_bytes) < self._reserve_bytes < math.inf:
+                self._max_bytes = self._rss_bytes
+                self.stop_for_memory()
+        if left_s < 0:
+            self._stop(over_cpu_limit(self._max_cpu_s, _most_common(self._last_lines)))
+
+    def stop_for_memory(self, error: BaseException | None = None) -> NoReturn:
+        """Stop the code because its memory is used up. `error` is that of a refused allocation."""
+        resource.setrlimit(resource.RLIMIT_DATA, self._earlier_rlimit)  # room to answer
+        line = _most_common(self._growth_bytes)
+        if error is not None:
+            line = self._innermost_line(reversed(list(walk_tb(error.__traceback__)))) or line
+        need = f"needed more than {self._max_bytes / 2**30:.2g} GiB of memory"
+        self._stop(OverLimit(need, line, OverLimit.MEMORY))
+
+    def _stop(self, error: OverLimit) -> NoReturn:
+        self.error = self.error or error
+        if self._on_limit is not None:
+            self._on_limit(self.error)
+        raise KeyboardInterrupt  # the simulator and the dry run know how to end after this
+
+
+def stop_if_out_of_memory(error: BaseException) -> None:
+    """Stop the guarded code if an allocation was refused, which is no failure of its rank. The
+    user's code may have turned the MemoryError into any other exception.
+    """
+    cause: BaseException | None = error
+    for _ in range(_MAX_CAUSES):
+        if Guard.current is None or cause is None:
+            return
+        # This is how the C library and PyTorch's allocator word it.
+        if isinstance(cause, MemoryError) or "allocate memory" in str(cause.args):
+            Guard.current.stop_for_memory(cause)
+        cause = cause.__cause__ or cause.__context__
+
+
+def has_stopped() -> bool:
+    """Return whether the KeyboardInterrupt that is under way comes from the guard."""
+    return Guard.current is not None and Guard.current.error is not None
+
+
+@contextmanager
+def guarded(
+    max_cpu_s: float = MAX_CPU_S,
+    max_bytes: float | None = None,
+    on_limit: Callable[[OverLimit], NoReturn] | None = None,
+) -> Iterator[None]:
+    """Raise OverLimit once the block has taken this CPU time or this memory, which is by default
+    `memory_limit_bytes()`. A process that exists only for the block should pass `on_limit`, which
+    reports the error and ends the process, since freeing the ranks takes seconds.
+
+    Within another guard, only that one applies. Only the main thread can be guarded.
+    """
+    if Guard.current is not None or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    guard = Guard(max_cpu_s, max_bytes or memory_limit_bytes(), on_limit)
+    try:
+        with guard.in_force():
+            try:
+                yield
+            except MemoryError as error:
+                guard.stop_for_memory(error)
+    except BaseException:
+        if guard.error is None:
+            raise
+    if guard.error is not None:
+        raise guard.error
