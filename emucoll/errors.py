@@ -20,6 +20,7 @@ SHARE_TABLES = (
     "The simulated ranks then share it, which lets the large job run."
 )
 """The advice for code that is too slow or too large for all ranks of a simulation together."""
+RAISE_MEMORY_LIMIT = "EMUCOLL_MEMORY_GIB raises the limit."
 
 
 class ErrorCode(StrEnum):
@@ -254,7 +255,7 @@ class OverLimit(Undecided):
         """How to stay within the limit."""
         advice = [f"Look at {self.line}.", SHARE_TABLES] if self.line else ["Use fewer ranks."]
         if self.limit == self.MEMORY:
-            advice.append("EMUCOLL_MEMORY_GIB raises the limit.")
+            advice.append(RAISE_MEMORY_LIMIT)
         return " ".join(advice)
 
     def __str__(self) -> str:

@@ -47,6 +47,8 @@ class SizeRun(msgspec.Struct, frozen=True, kw_only=True):
     """The line of your code that failed, or that the run was busy with, as `file:line`."""
     reason: str | None = None
     """Why the run did not finish, in words."""
+    remedy: str | None = None
+    """What would let this size run. It is only given if `emucoll run` could not finish either."""
     is_expected: bool = True
     """False if the run took far more time or memory than the smaller sizes had predicted."""
     reached_s: float | None = None

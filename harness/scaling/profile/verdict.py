@@ -210,9 +210,11 @@ def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:
         text = (
             f"{describe_unfinished(target_run)} The largest size that finished is "
             f"{largest_finished(result):,} ranks, so a failure or a cost that begins above it may "
-            "have been missed. This command runs the target:"
+            f"have been missed. {target_run.remedy or 'This command runs the target:'}"
         )
-        statements += [Statement("", text), Statement("", command, is_command=True)]
+        statements.append(Statement("", text))
+        if target_run.remedy is None:
+            statements.append(Statement("", command, is_command=True))
     texts = [describe_unfinished(run) for run in result.other_runs if run.outcome != "finished"]
     texts += [warning.text for warning in result.warnings if warning.code == TIMED_IN_SMALL_JOBS]
     statements += [Statement("", text) for text in (*texts, *result.unseen_branches)]

@@ -24,12 +24,19 @@ def judge_missing_evidence(found: Findings) -> list[GateResult]:
     gates = []
     for rule in GATE_BY_RULE:
         if reasons := dict.fromkeys(reason for other, reason in gaps if other == rule):
-            command = found.target_command if rule == "unfinished-target" else None
-            gates.append(replace(_gate(rule, *reasons), command=command))
+            gate = _gate(rule, *reasons)
+            gates.append(_with_next_step(gate, found) if rule == "unfinished-target" else gate)
     # Code that has not run is no news if a run is missing. A check file chooses its sizes itself.
     if found.evidence.change is not None and found.spec.has_default_gates and not gates:
         gates += _judge_unreached_code(found.evidence.change, found.has_finished_target)
     return gates
+
+
+def _with_next_step(gate: GateResult, found: Findings) -> GateResult:
+    """Add the command that runs the target, unless it could not finish."""
+    if found.target_run is not None and found.target_run.remedy is not None:
+        return replace(gate, note=f"{gate.note} {found.target_run.remedy}")
+    return replace(gate, command=found.target_command)
 
 
 def interruption(spec: CheckSpec) -> GateResult:

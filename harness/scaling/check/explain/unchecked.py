@@ -54,7 +54,7 @@ def _describe_missing_runs(found: Findings) -> Iterator[str]:
         yield unverified
     if run is None or base_run is None or run.outcome == "finished":
         return
-    advice = f"To try it by itself, use `{found.target_command}`."
+    advice = run.remedy or f"To try it by itself, use `{found.target_command}`."
     if has_passed:
         base = _BASE_WITHOUT_TARGET.get(base_run.outcome, "does not finish it either")
         yield f"{describe_unfinished(run)} The base {base}. {advice}"

@@ -77,6 +77,10 @@ _IN_ORDER = """\
         assert store.check(["a/1"])
 PEER = 1
 """
+_SLOW_ASSERTION = """\
+    total = sum(peer * peer % 7 for peer in range(8 * world_size))
+    assert total >= 0
+"""
 CHANGES = {
     "program-harmless": Change(PROGRAM, PROGRAM.replace("a/", "address/"), _TARGET),
     "program-dead-branch": _edited(
@@ -127,6 +131,9 @@ CHANGES = {
     "program-both-too-slow": _appended(_adds(200), _adds(200) + "    pass\n", _SHORT_BUDGET),
     "program-edge-of-budget": _appended(
         _adds(2), _adds(2) + "    pass\n", "--program mine:main --budget 15s"
+    ),
+    "program-skipped-code": _edited(
+        _SLOW_ASSERTION, ">= 0", "> -1", "--program mine:main --target 16384 --budget 30s"
     ),
     "allgather-resends": Change(
         _PODS, _PODS.replace("(after, fresh,", "(after, comm.have,"), "--allgather mine:allgather"

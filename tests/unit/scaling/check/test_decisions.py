@@ -35,6 +35,7 @@ CASES = {
     "program-shared-globals": ("inconclusive", "less-checked"),
     "program-both-too-slow": ("inconclusive", "no-projection"),
     "program-edge-of-budget": ("inconclusive", "unfinished-target"),
+    "program-skipped-code": ("inconclusive", "skipped-code"),
     "program-interrupted": ("inconclusive", "interrupted"),
     "program-new": ("inconclusive", "nothing-compared"),
     "allgather-resends": ("fail", "bound"),

@@ -70,7 +70,7 @@ def test_a_run_that_is_too_slow_gets_only_a_share() -> None:
 
 def test_a_run_that_skips_its_computation_is_not_expected_to_do_it() -> None:
     expected = replace(TOO_SLOW, skipping_cpu_s=50)
-    assert follow(expected, lambda _: Status(is_skipping=True))[0] == 0.4 * BUDGET_S + 1
+    assert follow(expected, lambda _: Status(is_skipping=True))[0] == BUDGET_S
 
 
 def test_more_calls_than_expected_at_one_line_are_no_progress() -> None:

@@ -7,7 +7,8 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from emucoll.guard import memory_limit_bytes
+from emucoll.errors import RAISE_MEMORY_LIMIT, SHARE_TABLES
+from emucoll.guard import MAX_CPU_S, memory_limit_bytes
 from emucoll.harness.formatting import format_duration, format_size
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.scaling.profile.causes.measure.allowance import Allowance, Expectation
@@ -82,6 +83,18 @@ def _was_foreseen(observation: Observation, expected: Expectation) -> bool:
     return observation.cpu_s < SURPRISE_FACTOR * (expected.cpu_s + START_S)
 
 
+def _remedy(observation: Observation, expected: Expectation) -> str | None:
+    """Return what would let a stopped run finish, unless `emucoll run` can do that. It has the same
+    limit on memory, and more time.
+    """
+    is_computing = observation.computes_at(observation.busy)
+    if observation.ending == "out-of-memory":
+        return f"{SHARE_TABLES} {RAISE_MEMORY_LIMIT}" if is_computing else RAISE_MEMORY_LIMIT
+    if max(expected.least_cpu_s, observation.skipped_s) < MAX_CPU_S:
+        return None
+    return SHARE_TABLES if is_computing else "Try a smaller --target."
+
+
 class TargetRun(ExitStack):
     """The sampled run of the target, which begins with the `with` block if the profile has one."""
 
@@ -106,6 +119,7 @@ class TargetRun(ExitStack):
                 f"It needs more than {format_size(needed_bytes)} of memory, but emucoll may use "
                 f"only {format_size(limit_bytes)} on this machine."
             )
+            self.result = replace(self.result, remedy=RAISE_MEMORY_LIMIT)
         else:
             self._run = self.enter_context(SampledRun(spec, spec.target, self._budget_s))
         return self
@@ -140,6 +154,9 @@ class TargetRun(ExitStack):
             return
         self.observation = observation
         self.result = describe_run(observation, _was_foreseen(observation, expected))
-        if self.result.outcome == "too-slow" and allowance.reason is not None:
+        if self.result.outcome != "too-slow":
+            return
+        self.result = replace(self.result, remedy=_remedy(observation, expected))
+        if allowance.reason is not None:
             stopped = f"emucoll stopped it after {format_duration(observation.cpu_s)} of CPU time."
             self.result = replace(self.result, reason=f"{stopped} {allowance.reason}")
