@@ -163,6 +163,8 @@ class Guard:
         is_near_end = left_s < _LAST_SAMPLES * _INTERVAL_S
         # Most samples need no line, and so add next to nothing to the times that a profile takes.
         is_wanted = is_near_end or self._rss_bytes > before_bytes
+        if is_wanted and frame is not None and frame.f_lineno == frame.f_code.co_firstlineno:
+            frame = frame.f_back  # Python handles a signal at a call, after the work before it
         if is_wanted and (line := self._innermost_line(walk_stack(frame))):
             self._last_lines[line] += is_near_end
             self._growth_bytes[line] += self._rss_bytes - before_bytes

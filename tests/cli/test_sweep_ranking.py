@@ -314,7 +314,7 @@ def test_what_fails_or_does_not_finish_at_the_target_keeps_nothing_else_from_bei
     assert "deadlock" in standings["tcpstore own:hangs"]["failure"]
     for name in ("tcpstore own:computes", "own:Computes own:star"):
         line = OWN.splitlines().index("    while nranks >= 64: pass") + 1
-        assert f"busy with own.py:{line}" in standings[name]["unfinished"]
+        assert f"Look at own.py:{line}." in standings[name]["unfinished"]
         assert not (standings[name]["failure"] or standings[name]["is_best"])
 
 

@@ -2,22 +2,20 @@
 any machine. A comment with the code's name marks the line to blame.
 """
 
-from ctypes import CDLL
 from pathlib import Path
+from time import process_time
 from typing import Any
 
 from emucoll.collectives import Comm
 from emucoll.formation.tcpstore import TcpStoreRing
 
 TARGET, POD = 2048, 256
-cpu_us = CDLL(None).clock
-"""The clocks of `time` are emulated, so reading them would be emucoll's work."""
 
 
 def work(n: int, seconds: float) -> int:
     """Compute for `seconds` at the target, and for next to no time in smaller jobs."""
-    until_us = cpu_us() + (1e6 * seconds if n >= TARGET else 0.0)
-    while cpu_us() < until_us: pass  # fmt: skip  # noqa: E701
+    until_s = process_time() + (seconds if n >= TARGET else 0.0)
+    while process_time() < until_s: pass  # fmt: skip  # noqa: E701
     return n
 
 

@@ -10,7 +10,7 @@ from emucoll.collectives.comm import AllGatherFunction
 from emucoll.collectives.doubling import hierarchical, recursive_doubling
 from emucoll.collectives.dry_run import DryRun
 from emucoll.collectives.script import Script, unpack_operations
-from emucoll.errors import AlgorithmError, TooManyMessages
+from emucoll.errors import AlgorithmError, OverLimit, TooManyMessages
 from emucoll.hosts import RanksPerHost
 from examples import allgathers as examples
 from tests.planted import allgathers as planted
@@ -87,14 +87,18 @@ MISTAKES = [
 ]
 
 
-def assert_is_reported(function: AllGatherFunction, rank: int, text: str) -> None:
+def marked_line(function: AllGatherFunction) -> str:
     lines, first = inspect.getsourcelines(function)
     [line] = [first + index for index, code in enumerate(lines) if "# here" in code]
+    return f"allgathers.py:{line}"
+
+
+def assert_is_reported(function: AllGatherFunction, rank: int, text: str) -> None:
     with pytest.raises(AlgorithmError) as raised:
         run(function, 8)
     assert text in raised.value.what
     assert raised.value.rank == rank
-    assert raised.value.line.endswith(f"allgathers.py:{line}")
+    assert raised.value.line.endswith(marked_line(function))
 
 
 @pytest.mark.parametrize(("function", "rank", "text"), MISTAKES)
@@ -108,7 +112,9 @@ def test_a_rank_that_never_yields_is_interrupted(
     monkeypatch: pytest.MonkeyPatch, function: AllGatherFunction, rank: int
 ) -> None:
     monkeypatch.setattr(dry_run, "STUCK_S", 0.5)
-    assert_is_reported(function, rank, "without sending, receiving or returning")
+    with pytest.raises(OverLimit, match=f"in rank {rank} of 8 without sending") as raised:
+        run(function, 8)
+    assert raised.value.line.endswith(marked_line(function))
 
 
 @pytest.mark.full

@@ -8,8 +8,8 @@ from types import ModuleType
 import numpy as np
 import pytest
 
-from emucoll.errors import HarnessError, UsageError
-from emucoll.harness.runtime.processes.pool import ProcessPool
+from emucoll.errors import HarnessError, OverLimit, UsageError
+from emucoll.harness.runtime.processes.pool import Limits, ProcessPool
 
 FUNCTIONS = """
 import os
@@ -25,6 +25,17 @@ def doubled_keys(names: dict[int, str]) -> dict[int, str]:
 
 def process_id(_key: str) -> int:
     return os.getpid()
+
+def misbehave(how: str) -> str:
+    if how == "spins":
+        while True: pass
+    if how == "hoards":
+        return str(len(b"x" * 2**40))
+    if how == "is stuck in C":
+        sum(range(10**13))
+    if how == "dies":
+        os.kill(os.getpid(), 9)
+    return "done"
 
 def fail(is_usage_error: bool) -> None:
     raise (UsageError if is_usage_error else NetworkError)("as requested")
@@ -64,3 +75,30 @@ def test_requests_with_the_same_key_go_to_one_process(functions: ModuleType) -> 
         first = pool.map(functions.process_id, "aab" * 5, lambda *_: None, cache_key=str)
         later = pool.map(functions.process_id, "bba" * 5, lambda *_: None, cache_key=str)
     assert len({*zip("aab" * 5 + "bba" * 5, first + later, strict=True)}) == 2
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("how", "need", "code"),
+    [
+        ("spins", "CPU time", "while True"),
+        ("hoards", "memory", "2**40"),
+        ("dies", "lost its process", None),
+        pytest.param("is stuck in C", "CPU time", "10**13", marks=pytest.mark.full),
+    ],
+)
+def test_a_request_over_its_limit_takes_nothing_from_the_next(
+    functions: ModuleType, how: str, need: str, code: str | None
+) -> None:
+    errors: list[OverLimit] = []
+    with ProcessPool(1) as pool:
+        results = pool.map(
+            functions.misbehave,
+            [how, "behaves"],
+            lambda *_: None,
+            limits=lambda _: Limits(0.3, 2**30),
+            on_limit=lambda _, error: errors.append(error),
+        )
+    assert results == [None, "done"] and need in errors[0].need
+    if code is not None:
+        assert code in FUNCTIONS.splitlines()[int(errors[0].line.rpartition(":")[2]) - 1]

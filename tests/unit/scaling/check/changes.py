@@ -81,6 +81,53 @@ _SLOW_ASSERTION = """\
     total = sum(peer * peer % 7 for peer in range(8 * world_size))
     assert total >= 0
 """
+_WAITS_FOR_ROOT = """\
+    if rank == 0:
+        store.set("root", "up")
+    store.set_timeout(datetime.timedelta(seconds=300))
+    store.get("root")
+import datetime
+"""
+_COUNTS_ROUNDS = """\
+    Rounds.done += 1
+    if rank == 0:
+        store.set(f"id/{KEY}", "1")
+    store.get(f"id/{KEY}")
+class Rounds:
+    done = 0
+"""
+_STAGGER = """\
+    time.sleep(0)
+    if rank % 64 == 0:
+        sum(peer * peer for peer in range(1_500_000))
+    if rank == 1:
+        time.sleep(6)
+"""
+_RESTARTABLE = """
+from dataclasses import replace
+from emucoll.formation.tcpstore import TcpStoreRing
+
+class Mine(TcpStoreRing):
+    async def form(self, rank, job):
+        return await super().form(rank, replace(job, comm=job.comm))
+"""
+_THROUGH_LEADERS = """
+async def allgather(comm):
+    leader, *members = comm.host_ranks
+    if comm.rank != leader:
+        await comm.sendrecv(leader, comm.rank)
+        return
+    for member in members:
+        await comm.recv(member)
+    if leader:
+        await comm.sendrecv(0, range(leader, leader + len(members) + 1))
+    else:
+        for other in comm.leaders[1:]:
+            await comm.recv(other)
+        members += comm.leaders[1:]
+    for member in members:
+        await comm.send(member, comm.have)
+"""
 CHANGES = {
     "program-harmless": Change(PROGRAM, PROGRAM.replace("a/", "address/"), _TARGET),
     "program-dead-branch": _edited(
@@ -134,6 +181,21 @@ CHANGES = {
     ),
     "program-skipped-code": _edited(
         _SLOW_ASSERTION, ">= 0", "> -1", "--program mine:main --target 16384 --budget 30s"
+    ),
+    "program-late-root": _edited(_WAITS_FOR_ROOT, "seconds=300", "seconds=10", _QUICK),
+    "program-class-attribute": _appended(
+        _COUNTS_ROUNDS.replace("KEY", "1"), _COUNTS_ROUNDS.replace("KEY", "Rounds.done"), _QUICK
+    ),
+    "program-exposed-computation": _edited(_STAGGER, "sleep(0)", "sleep(rank / 100)"),
+    "formation-stale-keys": Change(
+        _RESTARTABLE,
+        _RESTARTABLE.replace("comm=job.comm", "comm='world'"),
+        "--formation mine:Mine --max-np 256",
+    ),
+    "allgather-host-of-one": Change(
+        _THROUGH_LEADERS,
+        _THROUGH_LEADERS.replace("leader + len(members) + 1", "members[-1] + 1"),
+        "--allgather mine:allgather --max-np 256",
     ),
     "allgather-resends": Change(
         _PODS, _PODS.replace("(after, fresh,", "(after, comm.have,"), "--allgather mine:allgather"

@@ -36,8 +36,13 @@ CASES = {
     "program-both-too-slow": ("inconclusive", "no-projection"),
     "program-edge-of-budget": ("inconclusive", "unfinished-target"),
     "program-skipped-code": ("inconclusive", "skipped-code"),
+    "program-late-root": ("pass", "bound"),
+    "program-class-attribute": ("pass", "bound"),
+    "program-exposed-computation": ("fail", "bound"),
     "program-interrupted": ("inconclusive", "interrupted"),
     "program-new": ("inconclusive", "nothing-compared"),
+    "formation-stale-keys": ("fail", "works"),
+    "allgather-host-of-one": ("fail", "works"),
     "allgather-resends": ("fail", "bound"),
     "allgather-flat-broadcast": ("fail", "bound"),
     "allgather-slower-lookup": ("fail", "bound"),
@@ -90,6 +95,8 @@ def test_verdict_and_rule(name: str) -> None:
         ("program-whole-hosts", "failed", "world_size % 8"),
         ("program-removed-cap", "target.waiting_s", "time.sleep"),
         ("program-quadratic-loop", "target.computation_s", "sum("),
+        ("program-exposed-computation", "target.waiting_s", "sleep(rank / 100)"),
+        ("allgather-host-of-one", "failed", "members[-1]"),
         ("allgather-flat-broadcast", "target.waiting_s", "comm.send(leader,"),
     ],
 )
@@ -105,6 +112,7 @@ def test_a_failed_gate_names_the_planted_line(name: str, metric: str, code: str)
     ("name", "limit"),
     [
         ("program-both-need-whole-hosts", "Both revisions fail with 101 ranks"),
+        ("program-late-root", "times out if rank 0 starts a minute late"),
         ("program-fix-of-quadratic", "Only the candidate ran"),
     ],
 )
@@ -135,6 +143,19 @@ def test_a_kept_profile_cannot_fail_a_change(name: str, is_enough: bool) -> None
         for each in evidence.observations
     ]
     assert (next_runs(evidence) is None) == is_enough
+
+
+def test_a_run_with_skipped_statements_does_not_extend_a_pass() -> None:
+    evidence = recorded.load("program-skipped-code")
+    found = decide(evidence)
+    assert found.target_run.outcome == "finished" and found.target_run.skipped
+    assert max(spec.nranks for spec in found.finished_runs()) < evidence.spec.target
+
+
+def test_a_computation_that_a_new_sleep_puts_on_the_critical_path_is_not_blamed() -> None:
+    gates = decide(recorded.load("program-exposed-computation")).gates
+    verdicts = {gate.metric: gate.verdict for gate in gates}
+    assert (verdicts["target.waiting_s"], verdicts["target.computation_s"]) == ("fail", "pass")
 
 
 def test_an_allgather_is_judged_by_its_own_bytes_and_time() -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from emucoll.guard import MEMORY_VARIABLE
 from emucoll.harness import api
 from emucoll.harness.results.analysis.curves import LINEAR, ONE, Curve, term
 from emucoll.harness.scaling.profile.budget import Budget
@@ -26,7 +27,6 @@ from emucoll.harness.scaling.profile.causes.measure.computation import (
 from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.measure.large_jobs import LargeJobs, TimedRun
 from emucoll.harness.scaling.profile.causes.measure.meters import ChargingMeter, LineUse
-from emucoll.harness.scaling.profile.causes.measure.sampled import process
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
     Ending,
     Observation,
@@ -192,7 +192,7 @@ def test_an_unfinished_line_counts_only_if_it_is_slower_than_expected(
 def test_a_line_at_which_all_ranks_together_fill_the_memory_is_not_blamed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(process, "MAX_BYTES", 2**29)
+    monkeypatch.setenv(MEMORY_VARIABLE, "0.5")
     result, _ = profile_with_target.__wrapped__(8192, 60, program=f"{PLANTED}:keeps_a_table")
     assert target_run_of(result).outcome == "too-slow" and "of memory" in summary_of(result)
     assert result.ok and result.total_at_target_s is not None

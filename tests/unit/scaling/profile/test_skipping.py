@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 from emucoll.harness.scaling.check.decide.endings import describe_unseen
+from emucoll.harness.scaling.profile.causes.measure.sampled import skipping
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
     Observation,
     SkippedStatement,
@@ -55,6 +56,7 @@ def test_the_job_takes_as_long_as_if_all_ranks_had_computed(
 ) -> None:
     run = observe(name, kind)
     assert run.is_finished and run.skipping_ranks and len(run.timed_ranks) < 10
+    assert TARGET - 1 in run.timed_ranks or name == "pods_in_a_chain"  # it does not compute there
     assert computing_s < run.reached_s < 1.2 * computing_s + 1.0  # the messages take 0.2 to 0.8 s
     longest = max(run.times, key=lambda time: time.seconds)
     assert longest.is_computation and longest.seconds == pytest.approx(computing_s, rel=0.25)
@@ -78,7 +80,7 @@ def test_all_ranks_execute_a_statement_that_something_depends_on(
     run = observe(name)
     skipped = [source_at(f"{file}:{line}") for file, line, *_ in run.skipping.statements]
     # The loop within `work` only passes the time, so nothing depends on that.
-    assert run.is_finished and all("cpu_us" in source for source in skipped)
+    assert run.is_finished and all("process_time" in source for source in skipped)
 
 
 @pytest.mark.ci
@@ -142,10 +144,11 @@ def test_a_sampled_run_ends_with_its_profile(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-def test_a_probe_that_is_ended_in_a_loop_does_not_fail_its_rank() -> None:
+def test_a_probe_that_is_ended_in_a_loop_does_not_fail_its_rank(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The loop has no call, so Python handles each signal at the jump back to its start."""
     ranks = [0]
-    skipper = Skipper([SkippedStatement(__file__, 1, 0)], lambda: ranks[-1], progress=lambda: None)
     signals_left = 0
 
     def on_signal(*_: object) -> None:
@@ -155,11 +158,14 @@ def test_a_probe_that_is_ended_in_a_loop_does_not_fail_its_rank() -> None:
             skipper.end_long_probe()
 
     def execute() -> None:
-        if skipper.enter(0):
+        if skipper.enter(1, 0):
             with skipper:
                 while signals_left > 0:
                     pass
 
+    statements = [SkippedStatement(__file__, 1, 0, (), is_slow=True)]
+    skipper = Skipper(statements, lambda: ranks[-1])
+    monkeypatch.setattr(skipping, "users_stack", lambda frame: ())
     previous = signal.signal(signal.SIGPROF, on_signal)
     signal.setitimer(signal.ITIMER_PROF, 0.02, 0.02)
     try:
@@ -170,4 +176,4 @@ def test_a_probe_that_is_ended_in_a_loop_does_not_fail_its_rank() -> None:
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.signal(signal.SIGPROF, previous)
-    assert not skipper.is_timing and not skipper.has_raised
+    assert skipper.timed_ranks[0] == 0 and not skipper.is_timing and not skipper.has_raised

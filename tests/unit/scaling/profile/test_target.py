@@ -7,6 +7,7 @@ import psutil
 import pytest
 
 from emucoll.api import run, spec
+from emucoll.guard import MEMORY_VARIABLE
 from emucoll.harness.report.text import render_summary
 from emucoll.harness.results.schema import RunFailed
 from emucoll.harness.runtime.statements import Module
@@ -214,7 +215,7 @@ def test_the_sizes_above_a_threshold_are_fitted() -> None:
 def test_a_lack_of_memory_is_no_failure_of_the_job(
     monkeypatch: pytest.MonkeyPatch, name: str, max_bytes: int, outcome: str
 ) -> None:
-    monkeypatch.setattr(process, "MAX_BYTES", max_bytes)
+    monkeypatch.setenv(MEMORY_VARIABLE, str(max_bytes / 2**30))
     result, failure = profile_with_target.__wrapped__(TARGET, program=f"{PLANTED}:{name}")
     assert (target_run_of(result).outcome, result.fails, failure) == (outcome, [], None)
     assert "of memory" in summary_of(result) and result.findings
@@ -224,7 +225,7 @@ def test_a_lack_of_memory_is_no_failure_of_the_job(
 def test_a_run_that_is_projected_not_to_fit_is_stopped_early(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(process, "MAX_BYTES", 6 * 2**30)
+    monkeypatch.setenv(MEMORY_VARIABLE, "6")
     result, _ = profile_with_target(4096, program=f"{PLANTED}:hoards_for_each_peer")
     target_run = target_run_of(result)
     assert (target_run.outcome, target_run.is_expected, result.fails) == ("too-slow", True, [])

@@ -1,0 +1,128 @@
+"""Code that needs too much memory is stopped at emucoll's limit, which is no failure of its own."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.cli.command import Commands
+
+pytestmark = pytest.mark.ci
+full = pytest.mark.full
+
+LIMIT = {"EMUCOLL_MEMORY_GIB": "0.6"}
+OWN = """\
+import functools
+
+from emucoll.formation.tcpstore import TcpStoreRing
+
+def slowly():
+    kept = []
+    while True: kept.append(str(len(kept)) * 2000)  # slowly
+
+def at_once():
+    return b"x" * 2**40  # at_once
+
+def program(store, rank, n):
+    slowly()
+
+def hides_error(store, rank, n):
+    try:
+        at_once()
+    except MemoryError as error:
+        raise RuntimeError("no table") from error
+
+class Formation(TcpStoreRing):
+    async def form(self, rank, job):
+        at_once()
+
+async def allgather(comm):
+    slowly()
+
+def table_of(n):
+    return b"x".ljust(1000 * n)  # table_of
+
+async def gather(comm, table):
+    parent = (comm.rank - 1) // 4
+    children = range(4 * comm.rank + 1, min(4 * comm.rank + 5, comm.nranks))
+    for child in children:
+        await comm.recv(child)
+    if comm.rank:
+        await comm.sendrecv(parent, comm.have)
+    for child in children:
+        await comm.send(child, comm.have)
+
+async def own_tables(comm):
+    await gather(comm, table_of(comm.nranks))
+
+shared_table_of = functools.cache(table_of)
+
+async def shared_table(comm):
+    await gather(comm, shared_table_of(comm.nranks))
+"""
+TARGET = 2048
+"""The tables of so many ranks take 4 GB."""
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    (tmp_path / "own.py").write_text(OWN)
+    return tmp_path
+
+
+def line_of(function: str) -> str:
+    [number] = [n for n, line in enumerate(OWN.splitlines(), 1) if line.endswith(f"# {function}")]
+    return f"own.py:{number}"
+
+
+@pytest.mark.parametrize(
+    ("command", "function"),
+    [
+        ("run -np 8 --world virtual --program own:hides_error", "at_once"),
+        ("run -np 8 --program own:program", "slowly"),
+        pytest.param("run -np 8 --world virtual --program own:program", "slowly", marks=full),
+        pytest.param("run -np 8 --formation own:Formation", "at_once", marks=full),
+        pytest.param("run -np 8 --allgather own:allgather", "slowly", marks=full),
+        pytest.param("project -np 64 --formation own:Formation", "at_once", marks=full),
+        pytest.param("profile --program own:program", "slowly", marks=full),
+        pytest.param("sweep -np 8,16 --allgather own:allgather", "slowly", marks=full),
+    ],
+)
+def test_endless_allocation_is_stopped_at_its_line(
+    emucoll: Commands, folder: Path, command: str, function: str
+) -> None:
+    ended = emucoll(*command.split(), "--json", cwd=folder, env=LIMIT)
+    assert ended.exit_code == 4
+    assert line_of(function) in ended.out.decode() and "0.6 GiB of memory" in ended.out.decode()
+
+
+def test_an_allocation_at_import_is_stopped(emucoll: Commands, folder: Path) -> None:
+    (folder / "eager.py").write_text("import own\nown.slowly()\nmain = own.program\n")
+    ended = emucoll("run", "-np", 8, "--program", "eager:main", "--json", cwd=folder, env=LIMIT)
+    assert ended.error["code"] == "over-limit" and line_of("slowly") in ended.error["what"]
+
+
+def test_a_sweep_ranks_the_others_and_its_advice_lets_the_large_job_run(
+    emucoll: Commands, folder: Path
+) -> None:
+    flags = "-np", 8, "--world", "virtual", "--target", TARGET, "--json"
+    allgathers = "own:own_tables,own:shared_table"
+    ended = emucoll("sweep", *flags, "--allgather", allgathers, cwd=folder, env=LIMIT)
+    standings = {each["of"].split()[-1]: each for each in ended.document["ranking"]}
+    stopped, shared = standings["own:own_tables"], standings["own:shared_table"]
+    assert line_of("table_of") in stopped["unfinished"] and stopped["failure"] is None
+    assert "functools.cache" in stopped["unfinished"]
+    assert (shared["nranks"], shared["unfinished"]) == (TARGET, None) and shared["is_best"]
+
+
+@full
+def test_a_profile_suggests_no_run_that_would_be_stopped(emucoll: Commands, folder: Path) -> None:
+    flags = "--allgather", "own:own_tables", "--target", 8 * TARGET
+    text = emucoll("profile", *flags, cwd=folder, env=LIMIT).out.decode()
+    assert "EMUCOLL_MEMORY_GIB" in text and "emucoll run" not in text
+
+
+@pytest.mark.parametrize("value", ["lots", "0", "nan"])
+def test_a_limit_that_is_no_amount_is_refused(emucoll: Commands, folder: Path, value: str) -> None:
+    flags = "-np", 8, "--world", "virtual", "--allgather", "own:shared_table", "--json"
+    ended = emucoll("run", *flags, cwd=folder, env={"EMUCOLL_MEMORY_GIB": value})
+    assert ended.exit_code == 2 and "EMUCOLL_MEMORY_GIB" in ended.error["what"]
