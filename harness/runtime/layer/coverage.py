@@ -15,9 +15,14 @@ from pathlib import Path
 from emucoll.harness.results.state import STATE_VARIABLE
 from emucoll.harness.runtime.layer.checkpoints import MAX_ENTRIES, MAX_ENTRIES_OF_FOLDER, entries_of
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.layer.mounts import is_within_any
+from emucoll.harness.runtime.layer.mounts import is_within, is_within_any
 from emucoll.harness.runtime.layer.overlay import try_overlays
-from emucoll.harness.runtime.layer.places import nearest_folder, scratch_folders, with_parents
+from emucoll.harness.runtime.layer.places import (
+    cache_folders,
+    nearest_folder,
+    scratch_folders,
+    with_parents,
+)
 from emucoll.harness.runtime.layer.view import Confinement, is_foreign
 
 CONFINE_VARIABLE = "EMUCOLL_CONFINE"
@@ -26,6 +31,8 @@ _MAX_FOLDERS = 64
 """Each overlay takes about a millisecond in every run."""
 _LOCAL = ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay")
 """Other file systems are left alone unless the job uses them, since a dead server blocks a call."""
+_FAILING = {"gpfs": "GPFS", "lustre": "Lustre", "panfs": "PanFS", "ecryptfs": "eCryptfs"}
+"""Apptainer refuses overlays on these. On GPFS, one can be mounted, and reads then get ESTALE."""
 _NEVER = re.compile(r"/$|/(proc|sys)(/|$)|/dev(?!/shm/)(/|$)|/run(?!/media/)(/|$)")
 """Processes need the devices and the sockets in these folders."""
 _SYSTEM = re.compile(rf"{_NEVER.pattern}|/(boot|etc|usr|s?bin|lib|lib64)(/|$)")
@@ -64,7 +71,8 @@ def plan_confinement(
     linked, foreign = _survey(tops, bypasses)
     # Libraries fill caches in the home directory, and Python writes bytecode beside its modules.
     modules = () if is_sparing else sys.path
-    usual = map(nearest_folder, [os.path.expanduser("~"), *scratch_folders(), *modules])
+    caches = cache_folders()
+    usual = map(nearest_folder, [os.path.expanduser("~"), *scratch_folders(), *caches, *modules])
     on_the_way = with_parents([*tops, *named, *linked, *foreign, *usual])
     used = {*tops, *linked}
 
@@ -81,14 +89,25 @@ def plan_confinement(
         usable = (path for path in dict.fromkeys(wanted) if os.access(f"{path}/.", os.X_OK))
         folders = tuple(sorted(islice(usable, _MAX_FOLDERS)))
         read_only = tuple(item for item in reasons.items() if item[0] not in folders)
-        plan = _try(Layer(f"{trials}/{may_divide}"), Confinement(folders, read_only))
+        plan = Confinement(folders, read_only)
+        if name := _FAILING.get(tree.kind_of(trials)):
+            reason = _BAD_STATE.format(f"it is on {name}")
+            plan = plan.without_overlays(dict.fromkeys(folders, reason))
+        plan = _try(Layer(f"{trials}/{may_divide}"), plan)
         if not any(plan.why_read_only(folder) for folder in folders if folder in tree.inner_mount):
             break
     covered = (path for path in on_the_way - {*plan.folders} if plan.why_read_only(path) is None)
+    # Without an overlay, each earlier entry of a cache needs a mount that guards it.
+    scratch = scratch_folders()
+    for folder in filter(plan.why_read_only, caches):
+        is_small = len(entries_of(folder, MAX_ENTRIES_OF_FOLDER)) < MAX_ENTRIES_OF_FOLDER
+        if is_small and not any(is_within(top, folder) for top in tops):
+            scratch.append(folder)
     return plan._replace(
         foreign=tuple(sorted(filter(is_foreign, covered))),
         bypasses=tuple(bypasses),
-        scratch=tuple(folder for folder in scratch_folders() if plan.why_read_only(folder)),
+        caches=tuple(caches),
+        scratch=tuple(filter(plan.why_read_only, scratch)),
     )
 
 
@@ -124,17 +143,23 @@ class _MountTree:
         self.inner_mount = {str(f): point for point in self._kinds for f in Path(point).parents}
         """A mount for each folder that has any below it."""
 
-    def is_local(self, folder: str) -> bool:
-        """Return whether a folder is on a file system that answers at once."""
+    def kind_of(self, folder: str) -> str:
+        """Return the type of a folder's file system."""
         while folder not in self._kinds and folder != "/":
             folder = os.path.dirname(folder)
-        return self._kinds.get(folder) in _LOCAL
+        return self._kinds.get(folder, "")
+
+    def is_local(self, folder: str) -> bool:
+        """Return whether a folder is on a file system that answers at once."""
+        return self.kind_of(folder) in _LOCAL
 
     def parts(self) -> Iterator[tuple[str, str]]:
         """Yield folders that make up the whole tree, each with the reason for being read-only."""
         for point in {"/": "", **self._kinds}:
             if self._read_only.get(point):
                 yield point, ""
+            elif name := _FAILING.get(self.kind_of(point)):
+                yield point, f"it is on {name}, where overlays fail. Use a local file system"
             else:
                 yield from self._divide(point)
 

@@ -56,7 +56,7 @@ class ExposedFiles:
         move a file from there into the layer, where it would be discarded.
         """
         is_guarded = self._view.confinement.has_namespace or self._view.is_direct(entry.path)
-        if entry.is_real and not is_guarded:
+        if entry.is_real and not (is_guarded or self._view.is_cache_work(entry.path)):
             self._journal.note(Record("exposed", entry.path, 0, *state_of(entry.path)))
 
     def note_outdated(self, entry: Entry) -> None:

@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from fcntl import LOCK_EX, lockf  # bound before the ranks of a program get their own
 from io import FileIO
 
+from emucoll.harness.runtime.layer.caches import is_bookkeeping
 from emucoll.harness.runtime.layer.checkpoints import stamp_of
 from emucoll.harness.runtime.layer.copying import (
     MAX_COPIED_BYTES,
@@ -82,8 +83,10 @@ class Layer:
         """
         self.folder, self.tree = folder, f"{folder}/{TREE_NAME}"
         lower = (REAL,) if below is None else (f"{below}/{TREE_NAME}", REAL)
-        self.before, self.now = View(lower, direct), View((self.tree, *lower), direct)
-        self.view = View(self.now.trees, direct)
+        self._cache_entries = f"{folder}/cache-entries"
+        self.before = View(lower, direct, self._cache_entries)
+        self.now = View((self.tree, *lower), direct, self._cache_entries)
+        self.view = View(self.now.trees, direct, self._cache_entries)
         """What this process sees. It differs from `now` after `rewind`."""
         self.clock = 0
         """The logical time of this process, with which its changes are recorded."""
@@ -204,7 +207,8 @@ class Layer:
             is_own = self.tree in entry.trees
             if is_own and kind == "list":  # a script makes its folder before it searches in it
                 is_own = bool(posix.listdir(self.tree + entry.path))
-            if not (is_own or self.view.is_direct(entry.path)):
+            is_ignored = self.view.is_direct(entry.path) or self.view.is_cache_work(entry.path)
+            if not (is_own or is_ignored):
                 size, mtime_ns = stamp_of(self.view.real_location(entry.path)) or (0, 0)
                 self.journal.note(Record(kind, entry.path, size=size, mtime_ns=mtime_ns))
 
@@ -213,7 +217,7 @@ class Layer:
     def rewind(self) -> None:
         """Hide all changes so far from this process, which repeats what others have done."""
         for record in self.journal.records():
-            if record.kind in ("change", "append"):
+            if record.kind in ("change", "append") and not self.now.is_cache_entry(record.path):
                 self._ahead.setdefault(record.path, []).append(record)
         self.view.earlier = dict.fromkeys(self._ahead)
         self._catch_ups += 1
@@ -364,6 +368,8 @@ class Layer:
                 raise error(errno.EXDEV)
             if self.now.is_direct(source.path):
                 (posix.link if keeps_old else posix.rename)(source.path, target.path)
+            elif self.now.is_cache_entry(target.path) and not self._is_new_cache_entry(source):
+                raise error(errno.EXDEV)  # the real cache needs the content, and not a marker
             elif keeps_old:
                 self._require_new(target)
                 if source.is_folder:
@@ -469,7 +475,26 @@ class Layer:
         while self._ahead and shown != "/":
             self._show(shown)
             shown = os.path.dirname(shown)
+        if self.now.is_cache_work(entry.path) and not self.now.is_cache_entry(entry.path):
+            self._claim_for_library(entry)
         return entry
+
+    def _claim_for_library(self, entry: Entry) -> None:
+        """Make a new path a cache entry. Without a namespace it is real at once, and otherwise when
+        the run ends. That replaces nothing, so it discards a change to an earlier lock or pointer.
+        """
+        is_new = not entry.location and stamp_of(self.now.real_location(entry.path)) is None
+        is_discarded = self.confinement.has_namespace and is_bookkeeping(entry.path)
+        if is_new or (is_discarded and entry.is_real and not entry.is_folder):
+            claim = self._cache_entries + entry.path
+            remove_tree(claim)  # the script may have removed a folder with claimed entries
+            make_folders(os.path.dirname(claim))
+            FileIO(claim, "w").close()
+            if self.now.is_direct(entry.path):
+                make_folders(os.path.dirname(entry.path))  # they may exist only in the layer
+
+    def _is_new_cache_entry(self, entry: Entry) -> bool:
+        return self.now.is_cache_entry(entry.path) and not self.before.at(entry.path).location
 
     def _parent(self, entry: Entry) -> Entry:
         return self.now.at(os.path.dirname(entry.path))

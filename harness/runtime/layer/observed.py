@@ -26,7 +26,7 @@ class ObservedLayer(Layer):
 
     def _change(self, operation: str, *paths: str) -> AbstractContextManager[None]:
         absolute = [os.path.abspath(path) for path in paths]
-        if any(map(self.now.is_direct, absolute)):
+        if any(self.now.is_direct(path) or self.now.is_cache_work(path) for path in absolute):
             return nullcontext()
         return self._observer(operation, *absolute)
 

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import takewhile
 
+from emucoll import code_cache
 from emucoll.harness.results.state import STATE_VARIABLE
 from emucoll.harness.runtime.layer import mounts
 from emucoll.harness.runtime.layer.copying import make_folders, remove_tree
@@ -24,7 +25,12 @@ from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, Namespace, Overlay, is_within_any
 from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX, has_log_name
 from emucoll.harness.runtime.layer.opens import READ, triggered_watches, watch_opens, watching_opens
-from emucoll.harness.runtime.layer.outputs import find_changes, has_grown
+from emucoll.harness.runtime.layer.outputs import (
+    Change,
+    apply_to_real_files,
+    find_changes,
+    has_grown,
+)
 from emucoll.harness.runtime.layer.places import (
     nearest_folder,
     open_sockets,
@@ -79,7 +85,7 @@ def confining(
             layer.confine(mounted._replace(root=f"/proc/self/fd/{namespace.root}", opens=opens))
             yield namespace
     finally:
-        layer.confine(Confinement())
+        layer.confine(plan.without_namespace())
         settle(layer, plan)
 
 
@@ -94,7 +100,7 @@ def confining_this_thread(layer: Layer, plan: Confinement) -> Iterator[None]:
             yield
         finally:
             outside.join(working_folder)
-            layer.confine(Confinement())
+            layer.confine(plan.without_namespace())
     settle(layer, plan)
 
 
@@ -143,7 +149,7 @@ def _explain_refusals(errors: dict[str, int]) -> dict[str, str]:
 
 def _real_paths(plan: Confinement) -> tuple[list[str], list[str]]:
     """Return the paths that stay writable, and those that have to be shown read-only on top."""
-    for folder in plan.bypasses:
+    for folder in (*plan.bypasses, *plan.scratch):
         if plan.why_read_only(folder) or is_foreign(nearest_folder(folder)):
             with suppress(OSError):  # a cache could not be begun later
                 os.makedirs(folder, exist_ok=True)
@@ -235,8 +241,12 @@ def is_incidental(layer: Layer, path: str) -> bool:
     whenever it imports, and git its index whenever it looks at the files. Some of git's changes
     without the others would also damage the repository.
     """
-    if layer.now.is_direct(path) or os.path.basename(path).startswith(UNFINISHED_PREFIX):
+    if layer.now.is_direct(path) or layer.now.is_cache_entry(path):
         return True
+    if os.path.basename(path).startswith(UNFINISHED_PREFIX):
+        return True
+    if path.endswith(code_cache.SUFFIX):  # emucoll compiles its loops while a program runs
+        return is_within_any(path, layer.confinement.caches)
     if path.endswith("/.git"):
         return REAL in layer.now.at(path).trees
     if path.endswith("/__pycache__"):
@@ -263,7 +273,7 @@ def _settle_path(layer: Layer, path: str, noted: set[str]) -> None:
         os.chmod(location, stat.S_IMODE(status.st_mode) | stat.S_IRWXU)
     opacity = opacity_of(location) if stat.S_ISDIR(status.st_mode) else ""
     if is_incidental(layer, path):
-        _release(location, path)
+        _release(layer, path)
     elif is_whiteout(status) or opacity == GONE:
         remove_tree(location)
         layer.erase(path)
@@ -310,8 +320,9 @@ def _length_of_common_lines(first: str, second: str) -> int:
         return sum(len(line) for line, _ in common)
 
 
-def _release(location: str, path: str) -> None:
-    """Let bytecode and new caches become real, as they do without an overlay."""
+def _release(layer: Layer, path: str) -> None:
+    """Let bytecode and new cache entries become real, as they do without an overlay."""
+    location = layer.tree + path
     with suppress(OSError):
         if path.endswith("/__pycache__"):
             os.makedirs(path, exist_ok=True)
@@ -319,9 +330,9 @@ def _release(location: str, path: str) -> None:
                 if name.endswith(".pyc") and os.path.isfile(f"{location}/{name}"):
                     unfinished = shutil.copy(f"{location}/{name}", f"{path}/{name}.{os.getpid()}")
                     os.replace(unfinished, f"{path}/{name}")
-        elif not (
-            UNFINISHED_PREFIX in path or os.path.lexists(path) or is_whiteout(os.lstat(location))
-        ):
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-            shutil.move(location, path)
+        elif not (UNFINISHED_PREFIX in path or os.path.lexists(path)):
+            new = View((layer.tree,)).at(path)
+            if new.location:  # and no marker of a removal
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+                apply_to_real_files(layer, Change(path, Entry(path), new, None))
     remove_tree(location)

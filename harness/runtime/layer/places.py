@@ -1,5 +1,5 @@
-"""Where a script's files are: the folders that bypass its layer, and those that may have the
-checkpoints of real jobs.
+"""Where a script's files are: the folders that bypass its layer, the libraries' caches, and the
+folders that may have the checkpoints of real jobs.
 """
 
 import ast
@@ -11,16 +11,12 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from emucoll.harness.runtime.layer.mounts import is_within
-
 DIRECT_VARIABLE = "EMUCOLL_DIRECT"
 """Names further folders in which a script changes the real files, separated by colons."""
 _CACHE_VARIABLES = (
     *("HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE", "TORCH_EXTENSIONS_DIR"),
     *("TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR"),
 )
-_CACHE_NAME = re.compile(r"(?i)cache|triton|inductor|extensions|hub|hugging|^hf|modules")
-"""Such a variable may also name a whole scratch space, which has to be protected like any other."""
 _SETTINGS_SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".env", ".sh")
 _MAX_SETTINGS_BYTES = 1 << 16
 """A larger file is data, such as a tokenizer's vocabulary."""
@@ -35,8 +31,12 @@ def named_paths(words: Iterable[str]) -> list[str]:
     return [os.path.abspath(word.rpartition("=")[2]) for word in words if os.sep in word]
 
 
+def cache_folders() -> list[str]:
+    """Return the folders in which libraries keep their downloads and their compiled code."""
+    return list(dict.fromkeys(map(_resolve, _caches())))
+
+
 def _caches() -> Iterator[str]:
-    """Yield the folders that libraries share with their compilers and their native code."""
     variables = os.environ
     cache = variables.get("XDG_CACHE_HOME") or "~/.cache"
     hugging_face = variables.get("HF_HOME") or f"{cache}/huggingface"
@@ -45,9 +45,7 @@ def _caches() -> Iterator[str]:
     yield from (f"{cache}/torch_extensions", "~/.triton", f"{cache}/emucoll")
     with suppress(KeyError, OSError):  # a container's user may have no name
         yield f"{tempfile.gettempdir()}/torchinductor_{getpass.getuser()}"
-    for folder in filter(None, map(variables.get, _CACHE_VARIABLES)):
-        if _CACHE_NAME.search(os.path.basename(_resolve(folder))):
-            yield folder
+    yield from filter(None, map(variables.get, _CACHE_VARIABLES))
 
 
 def _resolve(path: str) -> str:
@@ -82,22 +80,19 @@ def open_sockets() -> list[str]:
     return []
 
 
-def direct_folders(job_paths: Iterable[str], state: str) -> list[str]:
+def direct_folders(state: str) -> list[str]:
     """Return the folders that bypass the layer, beginning with `state`, which has the layers."""
-    # Even a folder that is called a cache may hold the job's own files.
-    of_job = [_resolve(path) for path in job_paths]
-    caches = (c for c in map(_resolve, _caches()) if not any(is_within(p, c) for p in of_job))
     chosen = filter(None, os.environ.get(DIRECT_VARIABLE, "").split(os.pathsep))
-    return [_resolve(state), *caches, *map(_resolve, chosen)]
+    return [_resolve(state), *map(_resolve, chosen)]
 
 
-def direct_paths(job_paths: Iterable[str], state: str, mark: str) -> re.Pattern[str]:
+def direct_paths(state: str, mark: str) -> re.Pattern[str]:
     """Return a pattern for all paths that bypass the layer. Temporary names with `mark` in them are
     unique, so they are private anyway.
     """
     patterns = [
         _SYSTEM.pattern,
-        *(f"{re.escape(folder.rstrip('/'))}(/|$)" for folder in direct_folders(job_paths, state)),
+        *(f"{re.escape(folder.rstrip('/'))}(/|$)" for folder in direct_folders(state)),
         *(f"{re.escape(folder.rstrip('/'))}/[^/]*{mark}" for folder in scratch_folders()),
     ]
     return re.compile("|".join(patterns))

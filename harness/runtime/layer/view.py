@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
+from emucoll.harness.runtime.layer.caches import is_bookkeeping, is_called_by_library
 from emucoll.harness.runtime.layer.mounts import REAL_MOUNT
 
 REAL = ""
@@ -51,6 +52,8 @@ class Confinement(NamedTuple):
     foreign: tuple[str, ...] = ()
     """Foreign folders whose upper folders emucoll makes, because the kernel cannot."""
     bypasses: tuple[str, ...] = ()
+    caches: tuple[str, ...] = ()
+    """The folders in which the new entries of libraries become real."""
     scratch: tuple[str, ...] = ()
     """The folders without an overlay in which native code can make real, new files."""
     originals: str | None = None
@@ -67,7 +70,7 @@ class Confinement(NamedTuple):
 
     def without_namespace(self) -> "Confinement":
         """Return what is left for a process that cannot enter one."""
-        return Confinement(originals=self.originals)
+        return Confinement(caches=self.caches, originals=self.originals)
 
     def without_overlays(self, reasons: dict[str, str]) -> "Confinement":
         """Return the same with these folders read-only."""
@@ -167,9 +170,13 @@ def _is_unused_stand_in(path: str) -> bool:
 class View:
     """The files that a stack of trees shows. Its methods raise OSError as the kernel would."""
 
-    def __init__(self, trees: tuple[str, ...], direct: re.Pattern[str] | None = None) -> None:
-        """Paths that match `direct` are always the real ones."""
-        self.trees, self._direct = trees, direct
+    def __init__(
+        self, trees: tuple[str, ...], direct: re.Pattern[str] | None = None, cache_entries: str = ""
+    ) -> None:
+        """Paths that match `direct` are always the real ones. The folder `cache_entries` mirrors
+        absolute paths, and has an empty file for each that a library has claimed in its cache.
+        """
+        self.trees, self._direct, self._cache_entries = trees, direct, cache_entries
         self.confine(Confinement())
         self.earlier: dict[str, str | None] = {}
         """The paths for which the highest tree is ignored. Each has the location of an earlier
@@ -179,6 +186,7 @@ class View:
     def confine(self, confinement: Confinement) -> None:
         """Tell the view what is mounted."""
         self.confinement = confinement
+        self._caches = tuple(f"{folder}/" for folder in confinement.caches)
         self._is_covered = dict.fromkeys(("/", *dict(confinement.read_only)), False)
         self._is_covered |= dict.fromkeys((*confinement.folders, *confinement.foreign), True)
 
@@ -186,13 +194,33 @@ class View:
         """Return whether a resolved path bypasses the layers."""
         if self._direct is not None and self._direct.match(path) is not None:
             return True
+        if not self.confinement.has_namespace:
+            # A library's native code and compilers can only find real files. Its locks have to
+            # keep out other jobs, since it downloads into the real cache.
+            is_shared = is_bookkeeping(path) and self.is_cache_work(path)
+            return is_shared or self.is_cache_entry(path)
         for folder in () if self.confinement.root else self.confinement.scratch:
             if path.startswith(f"{folder}/"):
                 return self._is_native_scratch(f"{folder}/{path[len(folder) :].split('/')[1]}")
         return False
 
+    def is_cache_work(self, path: str) -> bool:
+        """Return whether the running call is that of a library, for a resolved path in a cache."""
+        return f"{path}/".startswith(self._caches) and is_called_by_library()
+
+    def is_cache_entry(self, path: str) -> bool:
+        """Return whether a library has claimed a resolved path in this run, or a folder above."""
+        if not f"{path}/".startswith(self._caches):
+            return False
+        try:
+            return stat.S_ISREG(posix.lstat(self._cache_entries + path).st_mode)
+        except OSError as failure:
+            return failure.errno == errno.ENOTDIR
+
     def _is_native_scratch(self, top: str) -> bool:
         """Python has to share what native code has made there. Earlier entries are mounts."""
+        if self.is_cache_entry(top) and not posix.access(top, os.F_OK, follow_symlinks=False):
+            return True  # a library is about to make it
         if top in self.confinement.folders or not posix.access(top, os.W_OK, follow_symlinks=False):
             return False
         with suppress(OSError):

@@ -34,6 +34,7 @@ from emucoll.harness.results.script import (
     describe_file_changes,
 )
 from emucoll.harness.results.state import STATE_VARIABLE, state_folder
+from emucoll.harness.runtime.layer.caches import is_bookkeeping
 from emucoll.harness.runtime.layer.checkpoints import (
     FileWatch,
     RealFiles,
@@ -61,7 +62,7 @@ from emucoll.harness.runtime.layer.outputs import (
     find_changes,
     has_weights,
 )
-from emucoll.harness.runtime.layer.places import direct_folders
+from emucoll.harness.runtime.layer.places import cache_folders, direct_folders
 from emucoll.harness.runtime.layer.rescue import (
     ORIGINALS,
     harmed_paths,
@@ -135,13 +136,13 @@ class Workspace:
     def _plan_confinement(
         self, paths: Sequence[str], mentioned: Sequence[str], obstacle: str | None
     ) -> None:
-        bypasses, trials = direct_folders(paths, self.root), tempfile.mkdtemp(dir=self._folder)
+        bypasses, trials = direct_folders(self.root), tempfile.mkdtemp(dir=self._folder)
         try:
             if obstacle is not None:
                 raise NotConfined(obstacle)
             plan = plan_confinement([*paths, *mentioned], bypasses, trials, self.has_short_runs)
         except NotConfined as cause:
-            plan = Confinement(bypasses=tuple(bypasses))
+            plan = Confinement(bypasses=tuple(bypasses), caches=tuple(cache_folders()))
             os.makedirs(f"{self._folder}/{ORIGINALS}", exist_ok=True)  # for `may_have_lost_files`
             text = f"Native code is not confined and can change your files, because {cause}."
             self._warn(text, NOT_CONFINED)
@@ -165,6 +166,8 @@ class Workspace:
         others = {*watch.changed_files(), *harmed_paths(self._folder)} - checkpoints
         others -= set(map(os.path.dirname, checkpoints | others))  # its files say more
         others = {path for path in others if not is_within_any(path, expected)}
+        in_caches = (path for path in others if is_within_any(path, self.confinement.caches))
+        others -= {path for path in in_caches if is_bookkeeping(path)}
         new = (checkpoints | others) - self._changed_for_real
         self._changed_for_real |= new
         may_be_lost = (path for path in new if not is_within_any(path, expected))

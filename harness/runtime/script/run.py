@@ -117,7 +117,7 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
     paths, mark = likely_checkpoint_paths(source, spec.script_args), secrets.token_hex(4)
 
     def attempt(spec: Spec, ranks: dict[int, str]) -> Outcome:
-        layer = files.new_layer(direct := direct_paths(paths, files.root, mark))
+        layer = files.new_layer(direct := direct_paths(files.root, mark))
         layer_spec = LayerSpec(layer.folder, files.kept, direct, files.home, mark)
         job = _make_job(spec, began_at, layer_spec, locates_memory)
         # A profile makes many runs, and only asks what they cost.
@@ -165,7 +165,7 @@ def record_saves(
     Also return the files of the layer `below` that were read through an overlay.
     """
     source, mark = parse_script(spec), secrets.token_hex(4)
-    direct = direct_paths(likely_checkpoint_paths(source, spec.script_args), search_folder, mark)
+    direct = direct_paths(search_folder, mark)
     layer = Layer(f"{folder}/layer", below, direct)
     layer.create()
     layer_spec = LayerSpec(layer.folder, below, direct, folder, mark)

@@ -173,7 +173,7 @@ class ProgramFiles:
         """Most programs use no files, and making a layer takes as long as one of their runs."""
         # In an empty context no rank is current, so that these calls reach the real files.
         was_shown, self._is_shown_to_all = self._is_shown_to_all, False
-        direct = Context().run(direct_paths, [posix.getcwd()], self._folder, secrets.token_hex(8))
+        direct = Context().run(direct_paths, self._folder, secrets.token_hex(8))
         layer = ObservedLayer(_point, self._folder, None, direct)
         Context().run(layer.create)
         layer.confine(self._confinement.without_namespace())

@@ -79,7 +79,7 @@ def options_for_child(layer: Layer, namespace: Namespace | None) -> dict[str, An
 def run_in(files: Workspace, code: str, *mentioned: str) -> None:
     """Make one run of a command."""
     with files.watching([os.getcwd()], mentioned):
-        layer = files.new_layer(direct := direct_paths([os.getcwd()], files.root, "no-mark"))
+        layer = files.new_layer(direct := direct_paths(files.root, "no-mark"))
         arguments = layer.folder, files.kept or "", files.home, direct.pattern
         program = PRELUDE + textwrap.dedent(code)
         with confining(layer, files.confinement) as namespace:

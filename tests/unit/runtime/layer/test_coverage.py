@@ -131,6 +131,35 @@ def test_a_folder_without_an_overlay_is_read_only_with_its_cause_and_python_stil
     assert f"{job} is read-only" in printed and cause in printed and "['ck', 'notes']" in printed
 
 
+@for_both_users
+@pytest.mark.parametrize(
+    ("folder", "kind", "cause"),
+    [
+        ("job", "gpfs", "because it is on GPFS"),
+        ("job", "lustre", "because it is on Lustre"),
+        ("job", "panfs", "because it is on PanFS"),
+        ("job", "ecryptfs", "because it is on eCryptfs"),
+        ("state", "gpfs", "the state directory cannot hold an overlay (it is on GPFS)"),
+    ],
+)
+def test_a_file_system_that_fails_under_an_overlay_is_read_only(
+    folder: str, kind: str, cause: str, user: tuple[str, ...], job: Path
+) -> None:
+    """The mount is real. Only its type is changed, in the table that the command reads."""
+    make("notes")
+    (point := job.with_name(folder)).mkdir(exist_ok=True)
+    mount = (
+        f"mount --bind {point} {point} && cd $PWD && "
+        f"sed '\\| {point} |s/ - [^ ]*/ - {kind}/' /proc/self/mountinfo > ../table && "
+        "mount --bind ../table /proc/$$/mountinfo"
+    )
+    code = shell("test $(cat notes) = real && ! (echo emulated > notes || touch new) 2> /dev/null")
+    code += "write('notes'); assert read('notes') == 'emulated'"
+    printed = run_command((*with_mounts(mount), *user), f"print(*run({code!r}).warnings)")
+    assert f"{job} is read-only for native code" in printed and cause in printed
+    assert contents() == {"notes": b"real"}
+
+
 def test_a_mount_that_is_read_only_anyway_refuses_python_too_and_needs_no_warning() -> None:
     code = """
         try:

@@ -14,14 +14,14 @@ from emucoll.harness.runtime.layer.places import direct_paths
         ("/development/5.pt", False),
         ("/tmp/tmpMARKabcdefgh/5.pt", True),
         ("/tmp/ck/tmpMARKabcdefgh", False),
-        ("/cache/huggingface/hub/model", True),
+        ("/cache/huggingface/hub/model", False),
         ("/cache/my-trainer/5.pt", False),
         ("/scratch/ck/5.pt", False),  # although a cache's variable names /scratch
         ("/storage/ck/5.pt", False),  # the same, and nothing shows that the job uses it
-        ("/fast/inductor/kernel.so", True),
+        ("/fast/inductor/kernel.so", False),
     ],
 )
-def test_only_devices_caches_and_unique_names_are_direct(
+def test_only_devices_and_unique_names_are_direct(
     path: str, is_direct: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("HF_HOME", raising=False)
@@ -29,4 +29,4 @@ def test_only_devices_caches_and_unique_names_are_direct(
     monkeypatch.setenv("TRITON_CACHE_DIR", "/scratch")
     monkeypatch.setenv("HF_DATASETS_CACHE", "/storage")
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", "/fast/inductor")
-    assert bool(direct_paths(["/scratch/job"], "/state", "MARK").match(path)) == is_direct
+    assert bool(direct_paths("/state", "MARK").match(path)) == is_direct
