@@ -60,7 +60,8 @@ def judge_variants(found: Findings) -> None:
         return
     _try_small_sizes(found, first.run)
     if found.spec.start_skew is None:
-        for rank in (0, first.run.spec.nranks - 1):
+        # The first and the last rank often have a role. Rank 1 stands for all the others.
+        for rank in (0, 1, first.run.spec.nranks - 1):
             if not found.has_failed:
                 _try_late_rank(found, first, rank)
     if first.run.workload.makes_own_calls and not found.has_failed:
