@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import Context
 from functools import cache, lru_cache
+from io import FileIO
 from itertools import takewhile
 from time import monotonic, process_time
 from traceback import walk_stack, walk_tb
@@ -75,10 +76,10 @@ def _recent_free_bytes(_second: int) -> float:
     return _free_bytes()
 
 
-def _used_bytes() -> tuple[int, int]:
+def _used_bytes(statm: FileIO) -> tuple[int, int]:
     """Return the resident memory of this process, and what counts towards its RLIMIT_DATA."""
-    with open("/proc/self/statm", "rb") as file:
-        _, resident, _, _, _, data, _ = map(int, file.read().split())
+    statm.seek(0)
+    _, resident, _, _, _, data, _ = map(int, statm.read().split())
     return resident * resource.getpagesize(), data * resource.getpagesize()
 
 
@@ -91,6 +92,17 @@ def users_line(places: Iterable[tuple[str, int]]) -> str:
     """Return the first of these places that is in the user's own code, or else in a package."""
     place = max(places, key=lambda place: _ownership(place[0]), default=("<none>", 0))
     return name_line(place) if _ownership(place[0]) else ""
+
+
+def interrupted_line(frames: Iterable[tuple[FrameType, int]]) -> str:
+    """Return the user's line that a signal has interrupted. The innermost frame comes first."""
+    # The jump at the end of a loop may belong to no line. And Python handles a signal when it
+    # enters a function, which has done none of the work by then.
+    return users_line(
+        (frame.f_code.co_filename, line)
+        for frame, line in frames
+        if line and line != frame.f_code.co_firstlineno
+    )
 
 
 def _most_common(amounts: Counter[str]) -> str:
@@ -113,7 +125,9 @@ class Guard:
         """See `guarded`."""
         self._max_cpu_s, self._max_bytes, self._on_limit = max_cpu_s, max_bytes, on_limit
         self._began_s = process_time()
-        self._rss_bytes, data_bytes = _used_bytes()
+        self._statm = FileIO("/proc/self/statm")
+        """It stays open, because a rank's files are emulated, and it may use up all descriptors."""
+        self._rss_bytes, data_bytes = _used_bytes(self._statm)
         # A process that is large already has other work, which is not the simulation's.
         self._others_bytes = self._rss_bytes if 2 * self._rss_bytes > max_bytes else 0
         self._reserve_read_at_bytes = self._rss_bytes
@@ -130,7 +144,7 @@ class Guard:
     @contextmanager
     def in_force(self) -> Iterator[None]:
         """Set the kernel's limit and the timer for the time of a block."""
-        with ExitStack() as undo:
+        with self._statm, ExitStack() as undo:
             soft, hard = self._earlier_rlimit
             if self._max_data_bytes < (math.inf if soft == resource.RLIM_INFINITY else soft):
                 resource.setrlimit(resource.RLIMIT_DATA, (int(self._max_data_bytes), hard))
@@ -153,18 +167,14 @@ class Guard:
             self._stop(self.error)  # the user's code has swallowed the exception
 
     def _innermost_line(self, frames: Iterable[tuple[FrameType, int]]) -> str:
-        within = takewhile(lambda entry: entry[0] not in self._callers, frames)
-        # The jump at the end of a loop may belong to no line.
-        return users_line((frame.f_code.co_filename, line) for frame, line in within if line)
+        return interrupted_line(takewhile(lambda entry: entry[0] not in self._callers, frames))
 
     def _sample(self, frame: FrameType | None) -> None:
         before_bytes, left_s = self._rss_bytes, self._max_cpu_s - process_time() + self._began_s
-        self._rss_bytes, _ = Context().run(_used_bytes)  # within a rank, files are emulated
+        self._rss_bytes, _ = _used_bytes(self._statm)
         is_near_end = left_s < _LAST_SAMPLES * _INTERVAL_S
         # Most samples need no line, and so add next to nothing to the times that a profile takes.
         is_wanted = is_near_end or self._rss_bytes > before_bytes
-        if is_wanted and frame is not None and frame.f_lineno == frame.f_code.co_firstlineno:
-            frame = frame.f_back  # Python handles a signal at a call, after the work before it
         if is_wanted and (line := self._innermost_line(walk_stack(frame))):
             self._last_lines[line] += is_near_end
             self._growth_bytes[line] += self._rss_bytes - before_bytes
@@ -173,6 +183,7 @@ class Guard:
         has_grown = self._rss_bytes > self._reserve_read_at_bytes + _RESERVE_STEP_BYTES
         if has_grown and self._max_bytes < math.inf:
             self._reserve_read_at_bytes = self._rss_bytes
+            # The new context is that of no rank, so it has the real files.
             if Context().run(_free_bytes) < self._reserve_bytes < math.inf:
                 self._max_bytes = self._rss_bytes
                 self.stop_for_memory()

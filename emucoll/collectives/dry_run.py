@@ -29,7 +29,7 @@ from emucoll.collectives.comm import (
 )
 from emucoll.collectives.script import Script
 from emucoll.errors import AlgorithmError, OverLimit, TooManyMessages
-from emucoll.guard import guarded, stop_if_out_of_memory
+from emucoll.guard import guarded, interrupted_line, stop_if_out_of_memory
 from emucoll.hosts import RanksPerHost
 from emucoll.source_files import name_line
 from emucoll.watchdog import CHECKS, Stuck, interrupt_when_stuck
@@ -252,7 +252,8 @@ class DryRun:
                 f"has run for more than {_stuck_s():g} s in rank {rank} of {self.nranks:,} without "
                 "sending, receiving or returning"
             )
-            raise OverLimit(need, name_line(self._raising_line(error)), OverLimit.TURN) from None
+            line = interrupted_line(reversed(list(traceback.walk_tb(error.__traceback__))))
+            raise OverLimit(need, line, OverLimit.TURN) from None
         except _ForeignAwait as error:
             raise self._mistake(rank, str(error), self._raising_line(error)) from None
         except (Exception, SystemExit) as error:
