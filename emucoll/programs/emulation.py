@@ -9,6 +9,7 @@ from emucoll.programs.locks import patch_locks
 from emucoll.programs.patching import Patches
 from emucoll.programs.polling import patch_polling
 from emucoll.programs.pytorch import patch_pytorch
+from emucoll.programs.random_numbers import patch_random
 from emucoll.programs.signals import patch_signals
 from emucoll.programs.sockets import patch_sockets
 from emucoll.programs.termination import patch_exit_handlers
@@ -46,6 +47,7 @@ def emulate(program: str) -> Patches:
         patch_locks(patches)
         patch_thread_locals(patches)
         patch_polling(patches)
+        patch_random(patches)
         patch_signals(patches)
         patch_exit_handlers(patches)
         patch_sockets(patches)

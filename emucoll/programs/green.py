@@ -106,9 +106,11 @@ class GreenThread(greenlet):
         """
         process = self.process
         # Other ranks have put their own copies into `sys.modules` since this thread's last turn.
-        if process.modules is not None:
-            sys.modules.update(process.modules)
         shared = process.shared
+        if process.modules is not None:
+            for name in shared.modules_imported_by_each:
+                sys.modules.pop(name, None)
+            sys.modules.update(process.modules)
         shared.begin_turn(process.rank)
         try:
             return resume(argument)

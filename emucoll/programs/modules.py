@@ -22,7 +22,7 @@ from typing import Any
 from emucoll.programs.calls import innermost_users_frame
 from emucoll.programs.patching import Patches, Redirect, namespace
 from emucoll.programs.process import EmulatedProcess
-from emucoll.source_files import is_installed, is_users_file
+from emucoll.source_files import is_installed, is_own_file, is_users_file
 
 STATEFUL_CLASSES = (
     *(threading.Thread, threading.Event, threading.Condition, threading.Semaphore),
@@ -126,6 +126,12 @@ def root_of(package: str) -> str:
     return str(location).rpartition("/")[0]
 
 
+def is_own_module(spec: ModuleSpec) -> bool:
+    """Return whether a module is a Python file of the user's."""
+    file = spec.origin or ""
+    return file.endswith(".py") and is_own_file(file) and not is_installed(file, spec.name)
+
+
 def is_programs_import(frame: FrameType | None) -> bool:
     """Return whether a frame runs the program's own code at its first import."""
     return _first_import is not None and _first_import.own_package(frame) is not None
@@ -177,7 +183,7 @@ class ModuleCopier:
 
     def import_for(self, process: EmulatedProcess, module_name: str) -> ModuleType:
         """Import the program's module for the running rank, and return it."""
-        for name in self._originals:
+        for name in (*self._originals, *process.shared.modules_imported_by_each):
             sys.modules.pop(name, None)
         module = importlib.import_module(module_name)
         process.modules = {

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
@@ -15,6 +16,8 @@ _UNPATCHED_MODULES = ("emucoll", "_socket", "_signal", "posix")
 _KEEPERS_OF_ORIGINALS = ("sched", "selectors", "timeit")
 """Python's own modules that keep a clock or a wait in a default argument or a class attribute."""
 _ABSENT = object()
+ImportWrapper = Callable[[str, Callable[[], None]], None]
+"""Gets the name of a module, and the function that executes its code."""
 
 
 class Redirect:
@@ -124,6 +127,45 @@ class Patches(ExitStack):
             return emulated(process, original, *arguments, **keywords)
 
         self.set(owner, name, dispatch)
+
+    def wrap_imports(self, selects: Callable[[ModuleSpec], bool], wrapper: ImportWrapper) -> None:
+        """Let `wrapper` execute the selected ones of the modules that are imported from now on."""
+        finder = _WrappingFinder(selects, wrapper)
+        sys.meta_path.insert(0, finder)
+        self.callback(sys.meta_path.remove, finder)
+
+
+class _WrappingFinder:
+    """An entry of `sys.meta_path` that asks the other finders, and wraps some of their loaders."""
+
+    def __init__(self, selects: Callable[[ModuleSpec], bool], wrapper: ImportWrapper) -> None:
+        self._selects, self._wrapper = selects, wrapper
+        self._is_searching = False
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        spec = self._ask_others(name, path, target)
+        if spec is None or spec.loader is None or not self._selects(spec):
+            return spec
+        loader: Any = spec.loader
+        execute = loader.exec_module
+
+        def execute_wrapped(module: ModuleType) -> None:
+            vars(loader).pop("exec_module", None)
+            self._wrapper(name, lambda: execute(module))
+
+        loader.exec_module = execute_wrapped
+        return spec
+
+    def _ask_others(self, name: str, path: Any, target: Any) -> ModuleSpec | None:
+        if self._is_searching:  # another finder is asking all others, too
+            return None
+        self._is_searching = True
+        try:
+            finders = [finder for finder in sys.meta_path if hasattr(finder, "find_spec")]
+            specs = (finder.find_spec(name, path, target) for finder in finders)
+            return next(filter(None, specs), None)
+        finally:
+            self._is_searching = False
 
 
 def patchable_modules() -> Iterator[ModuleType]:

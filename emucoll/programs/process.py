@@ -87,6 +87,8 @@ class Shared:
     """Starts a new store. It is set while the store has ended with that rank."""
     sends_signals: bool = False
     """Whether a fault may have to interrupt a sleep."""
+    modules_imported_by_each: set[str] = field(default_factory=set)
+    """The modules that each rank imports for itself, but not before it needs them."""
     usage: Usage = field(default_factory=Usage)
     sockets: "WeakKeyDictionary[socket, EmulatedProcess]" = field(default_factory=WeakKeyDictionary)
     """The plain sockets of a run with faults."""

@@ -30,6 +30,8 @@ class ProgramModules:
     """Those that each process imports for itself in a small job with faults."""
     copyable: Mapping[str, ModuleType] = field(default_factory=dict)
     """Those that each rank could import for itself."""
+    imported_later: set[str] = field(default_factory=set)
+    """The names of those that ranks have imported inside a function, in any run of this process."""
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,6 @@ PyTorch is never imported from here. It is patched if the program has imported i
 """
 
 import gc
-import importlib.util
 import sys
 import time
 import weakref
@@ -13,7 +12,6 @@ from contextvars import Context
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from importlib.machinery import ModuleSpec
 from time import thread_time
 from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NoReturn, cast
@@ -58,9 +56,7 @@ def patch_pytorch(patches: Patches) -> None:
     if "torch.distributed" in sys.modules:
         _patch(patches)
     elif "torch" not in sys.modules:
-        finder = _AfterImport(lambda: _patch(patches))
-        sys.meta_path.insert(0, finder)
-        patches.callback(sys.meta_path.remove, finder)
+        patches.wrap_imports(lambda spec: spec.name == "torch", partial(_import_and_patch, patches))
 
 
 def _patch(patches: Patches) -> None:
@@ -269,37 +265,13 @@ class _NoConnection:
         raise NotEmulated("a second torch.distributed.TCPStore, a C++ store,", _USE_THE_STORE)
 
 
-class _AfterImport:
-    """An entry of `sys.meta_path` that calls a function when `torch` has been imported."""
-
-    def __init__(self, callback: Callable[[], None]) -> None:
-        self._callback, self._is_searching = callback, False
-
-    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
-        if name != "torch" or self._is_searching:
-            return None
-        # `find_spec` goes through `sys.meta_path` again, and so would call this finder for ever.
-        self._is_searching = True
-        try:
-            spec = importlib.util.find_spec(name)
-        finally:
-            self._is_searching = False
-        if spec is not None and spec.loader is not None:
-            loader: Any = spec.loader
-            loader.exec_module = self._followed_by_callback(loader, loader.exec_module)
-        return spec
-
-    def _followed_by_callback(self, loader: Any, execute: Any) -> Callable[[object], None]:
-        def execute_and_patch(module: object) -> None:
-            del loader.exec_module
-            process, began_s = CURRENT.get(), thread_time()
-            # One rank imports PyTorch for all others. The import runs outside of any rank, so that
-            # PyTorch gets real locks, and its time is not charged to that rank.
-            with paused():
-                Context().run(execute, module)
-                if "torch.distributed" in sys.modules:
-                    Context().run(self._callback)
-            if process is not None:
-                process.shared.exclude_from_turn(thread_time() - began_s)
-
-        return execute_and_patch
+def _import_and_patch(patches: Patches, _name: str, execute: Callable[[], None]) -> None:
+    process, began_s = CURRENT.get(), thread_time()
+    # One rank imports PyTorch for all others. The import runs outside of any rank, so that
+    # PyTorch gets real locks, and its time is not charged to that rank.
+    with paused():
+        Context().run(execute)
+        if "torch.distributed" in sys.modules:
+            Context().run(_patch, patches)
+    if process is not None:
+        process.shared.exclude_from_turn(thread_time() - began_s)

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import random
+import sys
 import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -17,9 +18,9 @@ from emucoll.programs.coroutines import run_main
 from emucoll.programs.emulation import emulate
 from emucoll.programs.environment import divert_stdout, show_line
 from emucoll.programs.green import GreenThread, handle_signal, run_thread
-from emucoll.programs.modules import ModuleCopier
+from emucoll.programs.modules import ModuleCopier, is_own_module
 from emucoll.programs.ports import SimulatedPorts
-from emucoll.programs.process import CallObserver, EmulatedProcess, Shared
+from emucoll.programs.process import CURRENT, CallObserver, EmulatedProcess, Shared
 from emucoll.programs.program import PROGRAM, Program
 from emucoll.programs.shared_state import SharedGlobals
 from emucoll.programs.store import LateStore, TCPStore
@@ -49,7 +50,9 @@ class ProgramRun:
             self._patches.callback(random.setstate, random.getstate())
             random.seed(seed)
             divert_stdout(self._patches)
+        self._copies_all_modules = copies_modules
         self._copy_modules(program.modules.copyable if copies_modules else program.modules.copied)
+        self._patches.wrap_imports(is_own_module, self._import_later)
         self.returned: dict[int, object] = {}
         """What each rank has returned. It is kept only in runs with faults or an invariant."""
         self._processes: dict[int, EmulatedProcess] = {}
@@ -59,8 +62,24 @@ class ProgramRun:
     def _copy_modules(self, modules: Mapping[str, ModuleType]) -> None:
         """Let each process import these modules for itself, and watch the user's other ones."""
         self._copier = ModuleCopier(modules, self._patches) if modules else None
-        names = self.program.modules.names
-        self._globals = SharedGlobals(name for name in names if name not in modules)
+        names = [name for name in self.program.modules.names if name not in modules]
+        if self._copies_all_modules:
+            self.shared.modules_imported_by_each = self.program.modules.imported_later
+        else:
+            names += sorted(self.program.modules.imported_later)
+        self._globals = SharedGlobals(self.program.path.partition(":")[0], names)
+
+    def _import_later(self, name: str, execute: Callable[[], None]) -> None:
+        """Execute a module of the user's that is imported while the ranks run."""
+        execute()
+        process = CURRENT.get()
+        if process is None or name in self.program.modules.names:
+            return
+        self.program.modules.imported_later.add(name)
+        if not self._copies_all_modules:
+            self._globals.watch(name)
+        elif process.modules is not None:
+            process.modules[name] = sys.modules[name]
 
     def expect_faults(self, on_call: CallObserver, is_small_job: bool) -> None:
         """Prepare for `crash` and `pause`, before any rank runs. See `Shared.on_call`."""

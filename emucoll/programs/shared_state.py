@@ -25,23 +25,28 @@ _CACHED_FUNCTION = type(functools.cache(print))
 class SharedGlobals:
     """The globals of some modules as they were before the ranks ran."""
 
-    def __init__(self, module_names: Iterable[str]) -> None:
-        """The first module is the program's."""
+    def __init__(self, program_module: str, module_names: Iterable[str]) -> None:
+        self._program_module = program_module
         self._modules = {name: sys.modules[name] for name in module_names if name in sys.modules}
-        self._before = self._fingerprints()
+        self._before = self._fingerprints(self._modules)
+
+    def watch(self, module_name: str) -> None:
+        """Add a module that has just been imported."""
+        self._modules[module_name] = sys.modules[module_name]
+        self._before |= self._fingerprints([module_name])
 
     def changed(self) -> list[str]:
         """Return the globals that have changed. Those outside of the program's module have the
         name of their module, as in `helpers.CACHE`.
         """
-        now = self._fingerprints()
+        now = self._fingerprints(self._modules)
         return [name for name in now if now[name] != self._before.get(name)]
 
-    def _fingerprints(self) -> dict[str, object]:
+    def _fingerprints(self, module_names: Iterable[str]) -> dict[str, object]:
         fingerprints: dict[str, object] = {}
-        for index, (module_name, module) in enumerate(self._modules.items()):
-            prefix = f"{module_name}." if index else ""
-            for name, value in list(namespace(module).items()):
+        for module_name in module_names:
+            prefix = "" if module_name == self._program_module else f"{module_name}."
+            for name, value in list(namespace(self._modules[module_name]).items()):
                 if not name.startswith("__") and not issubclass(type(value), ModuleType):
                     fingerprints |= self._by_variable(prefix + name, value)
         return fingerprints

@@ -28,6 +28,26 @@ def one_too_many(store, rank, n):
 
 def holds(*_):
     return True
+
+def imports_late(store, rank, n):
+    for expected in ("1", "2"):
+        from names import next_name
+        assert next_name() == expected
+        store.set(f"{expected}/{rank}", "here")
+        store.get(f"{expected}/{(rank + 1) % n}")
+
+def shuffles(store, rank, n):
+    import random
+    random.seed(7)
+    store.set(f"seeded/{rank}", "yes")
+    store.get(f"seeded/{(rank + 1) % n}")
+    assert random.sample(range(99), 9) == random.Random(7).sample(range(99), 9)
+"""
+NAMES = """\
+import numbering
+
+def next_name():
+    return str(next(numbering.NUMBERS))
 """
 WORLDS = {"virtual": ("--world", "virtual"), "one worker": ("--workers", 1)}
 
@@ -35,6 +55,8 @@ WORLDS = {"virtual": ("--world", "virtual"), "one worker": ("--workers", 1)}
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     (tmp_path / "own.py").write_text(OWN)
+    (tmp_path / "names.py").write_text(NAMES)
+    (tmp_path / "numbering.py").write_text("import itertools\nNUMBERS = itertools.count(1)\n")
     return tmp_path
 
 
@@ -51,6 +73,18 @@ def test_the_answer_is_that_of_a_process_for_each_rank(
         assert "Rounds.done" in shared.warnings["modules-copied"]
     else:
         assert "line 16, in one_too_many" in "".join(shared.error["traceback"])
+
+
+def test_a_module_that_a_function_imports_is_copied_too(emucoll: Commands, folder: Path) -> None:
+    flags = "-np", 3, "--world", "virtual", "--program", "own:imports_late"
+    ended = emucoll("run", *flags, "--json", cwd=folder)
+    assert ended.exit_code == 0
+    assert "numbering.NUMBERS" in ended.warnings["modules-copied"]
+
+
+def test_ranks_with_the_same_seed_draw_the_same_numbers(emucoll: Commands, folder: Path) -> None:
+    flags = "-np", 3, "--world", "virtual", "--program", "own:shuffles"
+    assert emucoll("run", *flags, cwd=folder).exit_code == 0
 
 
 def test_a_failure_that_cannot_be_repeated_is_undecided(emucoll: Commands, folder: Path) -> None:

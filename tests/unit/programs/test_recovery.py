@@ -188,7 +188,8 @@ def test_a_failure_with_shared_globals_is_undecided(
     )
     write_modules(tmp_path, monkeypatch, **{f"state_{index}": helper, f"uses_state_{index}": main})
     result = run(f"uses_state_{index}:main", "rank=1:crash@return,back=1s")
-    assert (result.exit_code, result.recovery.shared_globals) == (4, [f"state_{index}.STATE"])
+    variable = "STATE.count" if state.startswith("class STATE") else "STATE"
+    assert (result.exit_code, result.recovery.shared_globals) == (4, [f"state_{index}.{variable}"])
 
 
 CHECKOUT = """
