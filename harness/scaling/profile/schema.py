@@ -23,7 +23,6 @@ TIMED_IN_SMALL_JOBS = "timed-in-small-jobs"
 """The code of the warning that the user's lines may be far slower with the target's data."""
 NEAR_TIMEOUT = "near-timeout"
 """The code of the warning that a wait takes more than half of its timeout."""
-"""The code of the warning that a run has failed, perhaps only because it skipped statements."""
 SHARED_KEY = "shared-key"
 """The code of the warning that ranks overwrite a key in large jobs, perhaps on purpose."""
 
