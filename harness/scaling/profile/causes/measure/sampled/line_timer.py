@@ -54,7 +54,8 @@ class LineTimer:
         """
         self._other_sampled, self._lines_left = other_sampled, _MAX_LINES
         self.running_number, self._since_s = self._sampled_number, perf_counter()
-        self._pending_s.clear()
+        # A signal handler calls this, perhaps while `_note_time` goes through the earlier times.
+        self._pending_s = defaultdict(float)
         frame.f_trace = self._on_line
         sys.settrace(self._on_call)
 
