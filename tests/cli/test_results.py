@@ -42,6 +42,7 @@ ERROR = {
     "stacks",
     "traceback",
     "function",
+    "shared_globals",
     "host",
 }
 

@@ -9,13 +9,14 @@ from typing import Any
 from emucoll.collectives import Comm
 from emucoll.formation.tcpstore import TcpStoreRing
 
-TARGET, POD = 2048, 256
+TARGET, POD = 2048, 64
 
 
 def work(n: int, seconds: float) -> int:
     """Compute for `seconds` at the target, and for next to no time in smaller jobs."""
     until_s = process_time() + (seconds if n >= TARGET else 0.0)
-    while process_time() < until_s: pass  # fmt: skip  # noqa: E701
+    # A program's clock is emulated, so reading it all the time would be emucoll's work.
+    while process_time() < until_s: sum(range(20_000))  # fmt: skip  # noqa: E701
     return n
 
 

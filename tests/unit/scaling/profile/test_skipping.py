@@ -10,7 +10,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from emucoll.harness.scaling.check.decide.endings import describe_unseen
 from emucoll.harness.scaling.profile.causes.measure.sampled import skipping
 from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
     Observation,
@@ -55,7 +54,7 @@ def test_the_job_takes_as_long_as_if_all_ranks_had_computed(
     kind: str, name: str, computing_s: float
 ) -> None:
     run = observe(name, kind)
-    assert run.is_finished and run.skipping_ranks and len(run.timed_ranks) < 10
+    assert run.is_finished and run.skipping_ranks and len(run.timed_ranks) < 13
     assert TARGET - 1 in run.timed_ranks or name == "pods_in_a_chain"  # it does not compute there
     assert computing_s < run.reached_s < 1.2 * computing_s + 1.0  # the messages take 0.2 to 0.8 s
     longest = max(run.times, key=lambda time: time.seconds)
@@ -94,12 +93,12 @@ def test_skipping_hides_no_failure(name: str) -> None:
 
 
 @full
-def test_a_profile_and_a_check_say_what_was_skipped() -> None:
-    result, failure = profile_with_target(TARGET, allgather=f"{PLANTED}:pods_in_a_chain")
+def test_a_profile_says_what_was_skipped() -> None:
+    result, failure = profile_with_target(TARGET, BUDGET_S, allgather=f"{PLANTED}:pods_in_a_chain")
     assert failure is None and result.verdict is not None and result.target_run is not None
     assert source_at(result.verdict.callers[0]).endswith("# pods_in_a_chain")
     assert f"executed {result.target_run.skipped[0]}, and the others" in summary_of(result)
-    assert any("were charged that time" in text for text in describe_unseen(result, None))
+    assert "were charged that time" in summary_of(result)
     assert "pods_in_a_chain" in (target_svg(result) or "")
 
 
