@@ -65,8 +65,19 @@ SKIPPED = {
         for peer in range(2):
             store.set(peer, rank)
     """,
+    "a total that begins beside the key of a message": """
+        key, total = "done", 0
+        total += sum(range(n))  # slow # skip
+        store.set(key, rank)
+    """,
 }
 REFUSED = {
+    "an alias that is made beside a constant": """
+        found = []
+        same, total = found, 0
+        same.append(sum(range(n)))  # slow
+        store.set("found", len(found))
+    """,
     "the value of a message": """
         total = sum(range(n))  # slow
         store.set("total", total)

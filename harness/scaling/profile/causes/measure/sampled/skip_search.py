@@ -10,6 +10,7 @@ import ast
 from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import compress
 from traceback import walk_stack
 from types import FrameType
 from typing import NamedTuple
@@ -190,8 +191,27 @@ def _enclosing(statement: Statement) -> Iterator[Statement]:
 def _mentions(statement: Statement, variables: set[str]) -> bool:
     is_definition = isinstance(statement.node, Function | ast.ClassDef)
     parts = list(ast.walk(statement.node)) if is_definition else statement.parts
-    names = {part.id for part in parts if isinstance(part, ast.Name)}
+    initialized = _initialized_by(statement.node)
+    names = {part.id for part in parts if isinstance(part, ast.Name) and part not in initialized}
     return not names.isdisjoint(variables | {"locals", "eval"})
+
+
+def _initialized_by(node: ast.stmt) -> list[ast.expr]:
+    """Return the targets of a statement like `blocks, total, seen = comm.have, 0, []` that get a
+    constant or an empty container. The statement links them to none of its other variables.
+    """
+    match node:
+        case ast.Assign([ast.Tuple(targets)], ast.Tuple(values)) if len(targets) == len(values):
+            if not any(isinstance(part, ast.Starred) for part in (*targets, *values)):
+                return list(compress(targets, map(_is_initial_value, values)))
+    return []
+
+
+def _is_initial_value(node: ast.expr) -> bool:
+    match node:
+        case ast.Constant() | ast.List([]) | ast.Dict([]):
+            return True
+    return False
 
 
 def _affects_control_flow(statement: Statement) -> bool:
