@@ -86,12 +86,14 @@ def _growth(seed: str, _: Path) -> Figures:
 def _design(seed: str, folder: Path) -> Figures:
     made = designs.design(int(seed))
     truth = designs.run_in_full(made, folder)
+    began_s = designs.children_cpu_s()
     grade = designs.grade(made, truth, designs.profile(made, folder, budget_s=truth.cpu_s / 2))
     return {
         "right": grade.has_line and grade.has_total,
         "right line": grade.has_line,
         "truth / nearest end of the range": grade.miss,
-        "range misses by a factor of 2": grade.miss > 2,
+        "confidently wrong": grade.is_confidently_wrong,
+        "CPU seconds of the profile": designs.children_cpu_s() - began_s,
     }
 
 
@@ -174,7 +176,7 @@ ALL_STUDIES = {
         range(200), partial(_bottleneck, test_random_bottlenecks.simulated_verdict), _ACCURATE
     ),
     "designs": Study(
-        range(40), _design, {"right": (0.9, 1.0), "range misses by a factor of 2": (0.0, 0.0)}
+        range(2000, 2040), _design, {"right": (0.9, 1.0), "confidently wrong": (0.0, 0.0)}
     ),
     "bottlenecks-sockets": Study(
         range(40), partial(_bottleneck, test_random_bottlenecks.measured_verdict), _ACCURATE

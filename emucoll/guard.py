@@ -190,6 +190,11 @@ class Guard:
         if left_s < 0:
             self._stop(over_cpu_limit(self._max_cpu_s, _most_common(self._last_lines)))
 
+    def is_near_kernel_limit(self) -> bool:
+        """Return whether the process has reserved so much that an allocation may have failed."""
+        _, data_bytes = _used_bytes(self._statm)
+        return data_bytes + _RESERVED_SHARE * self._max_bytes > self._max_data_bytes
+
     def stop_for_memory(self, error: BaseException | None = None) -> NoReturn:
         """Stop the code because its memory is used up. `error` is that of a refused allocation."""
         resource.setrlimit(resource.RLIMIT_DATA, self._earlier_rlimit)  # room to answer
@@ -208,16 +213,20 @@ class Guard:
 
 def stop_if_out_of_memory(error: BaseException) -> None:
     """Stop the guarded code if an allocation was refused, which is no failure of its rank. The
-    user's code may have turned the MemoryError into any other exception.
+    user's code may have turned the MemoryError into any other exception, or have failed later.
     """
+    if Guard.current is None:
+        return
     cause: BaseException | None = error
     for _ in range(_MAX_CAUSES):
-        if Guard.current is None or cause is None:
-            return
+        if cause is None:
+            break
         # This is how the C library and PyTorch's allocator word it.
         if isinstance(cause, MemoryError) or "allocate memory" in str(cause.args):
             Guard.current.stop_for_memory(cause)
         cause = cause.__cause__ or cause.__context__
+    if Guard.current.is_near_kernel_limit():
+        Guard.current.stop_for_memory()
 
 
 def has_stopped() -> bool:

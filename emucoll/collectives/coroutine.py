@@ -90,6 +90,11 @@ def _script(allgather: CoroutineAllGather, n: int) -> Script:
     return _dry_run(allgather, n)
 
 
+def forget_scripts() -> None:
+    """Let the next script of each size be made by a new dry run."""
+    _script.cache_clear()
+
+
 def _dry_run(allgather: CoroutineAllGather, n: int) -> Script:
     return DryRun(allgather.name, allgather.function, n, allgather.ranks_per_host).run()
 

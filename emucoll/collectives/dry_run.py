@@ -12,7 +12,7 @@ import sys
 import traceback
 import warnings
 from collections import deque
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 from contextvars import ContextVar
 from typing import Any, ClassVar, TypeAlias
@@ -101,6 +101,8 @@ class _DryComm(Comm):
     async def _exchange(self, peer: int | None, blocks: Blocks, source: int | None) -> Blocks:
         self._unawaited = None
         run = self._run
+        locate = DryRun.locate
+        label = "" if locate is None else locate(self.rank)
         if peer is not None:
             self._sends_left -= 1
             if self._sends_left < 0:
@@ -113,6 +115,8 @@ class _DryComm(Comm):
             run.new_messages += (rank, peer, self._chain, len(bounds))
             run.new_bounds += bounds
             run.new_order.append(number)
+            if label:
+                run.script.labels.append(label)
             receiver, message = run.comms[peer], (number, blocks, self._chain + 1, self._call_site)
             if receiver._waits_for == rank:
                 receiver._waits_for, receiver._received = None, message
@@ -131,6 +135,8 @@ class _DryComm(Comm):
         assert self._received is not None
         number, received, chain, _ = self._received
         run.new_order.append(~number)
+        if label:
+            run.script.labels.append(label)
         if chain > self._chain:
             self._chain = chain
         self._have |= received
@@ -142,6 +148,8 @@ class DryRun:
 
     current: ClassVar["DryRun | None"] = None
     """The one that is under way, for a profiler."""
+    locate: ClassVar[Callable[[int], str] | None] = None
+    """A profiler sets this to a function that names the call which a rank is making."""
 
     def __init__(
         self, name: str, function: AllGatherFunction, nranks: int, ranks_per_host: RanksPerHost

@@ -47,6 +47,8 @@ class Script:
         """The `Operation.step` of each message."""
         self.order = array("i")
         """All operations, each after all that it waits for: m sends message m, ~m receives it."""
+        self.labels: list[str] = []
+        """The call that has made each operation, if `DryRun.locate` has named them."""
         self.rounds = 0
         """The length of the longest chain of messages in which each waits for the one before."""
         self.bounds = array("i")

@@ -96,8 +96,6 @@ class Shared:
     """The connections of asyncio code in such a run, in the order in which they were made."""
     socket_ports: set[int] = field(default_factory=set)
     """The ports at which such sockets listen."""
-    max_turn_s: float | None = None
-    """The longest that a rank may run without a pause, if not the watchdog's usual limit."""
     ports: PortTable | None = None
     """Where the servers of asyncio code are; None on several hosts."""
     intra_host_delay_s: float | None = None

@@ -39,7 +39,7 @@ def watch(shared: Shared) -> AbstractContextManager[None]:
 
     The time is real also in a simulation, whose own clock stands still meanwhile.
     """
-    most_s = shared.max_turn_s or limit_s(shared)
+    most_s = limit_s(shared)
 
     def make_error() -> Blocked | None:
         if current_thread() is None or _is_paused:  # outside of a rank, the worker is only idle

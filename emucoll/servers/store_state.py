@@ -148,15 +148,6 @@ class StoreState(Generic[Client]):
             self._answered, self._answered_reply = frozenset(), b""
         return _HANDLERS[op](self, client, request)
 
-    def fingerprint(self, request: Request) -> object:
-        """Return something that differs after the request if that changes the store."""
-        if request.op not in _MUTATING_OPS:
-            return None
-        values = [self._values.get(key) for key in request.keys]
-        # A bytearray is extended in place, so its length has to stand for it.
-        contents = [len(value) if type(value) is bytearray else value for value in values]
-        return contents, [len(self._queues.get(key, ())) for key in request.keys]
-
     def stored_equal(self, key: bytes, value: bytes) -> bytes:
         """Return the store's own object if `value` is still the key's value, and else `value`."""
         stored = self._values.get(key)

@@ -9,13 +9,13 @@ connection arrives in the order in which it was sent.
 import math
 import types
 from collections import deque
-from collections.abc import Awaitable, Generator
+from collections.abc import Awaitable, Callable, Generator
 
 from emucoll.errors import ConnectionClosed
 from emucoll.net.base import Buffer
 from emucoll.net.waits import READY, Pollable, begin_read_wait, wait_writable
 from emucoll.sim.cost import BULK_BYTES
-from emucoll.sim.path import Piece, What
+from emucoll.sim.path import Piece
 from emucoll.sim.process import SimulatedProcess
 from emucoll.sim.sleep import sleep_until
 
@@ -44,6 +44,7 @@ class VirtualChannel(Pollable):
         "network",
         "opened_at",
         "peer",
+        "phase",
         "unread",
     )
 
@@ -58,10 +59,12 @@ class VirtualChannel(Pollable):
         self.opened_at: tuple[str, int] | None = None
         """The file and the line of the user's code that has connected, if that was noted."""
         self.bound = SEND_BOUND_BYTES
-        self.causes: deque[Piece | None] | None = None
+        self.causes: list[Piece | None] | None = None
         """What caused each message that is on its way to this end, in order; None where causes are
         not recorded.
         """
+        self.phase: str | None = None
+        """See `emucoll.sim.path.End`."""
         self.unread = 0
         """Bytes sent to this end that it has not read, including those still on their way."""
         self._arrived: bytes | bytearray = b""
@@ -110,8 +113,6 @@ class VirtualChannel(Pollable):
         network, peer = self.network, self.peer
         costs, loop, world = network.costs, network.loop, network.world
         written = loop.now
-        if (path := world.path) is not None:
-            before = path.close(network.number, written, network.cpu.done_s(written))
         # `Serial.spend` is written out here and in `_read`, which run for every message.
         if seconds := costs.send_s + costs.contention_s if self.both_ways else costs.send_s:
             cpu = network.cpu
@@ -138,13 +139,8 @@ class VirtualChannel(Pollable):
         self._last_arrival_s = arrives
         peer.unread += size
         if arrives < _NEVER:
-            if path is not None:
-                ends: tuple[tuple[float, What], ...] = (
-                    (written, "cpu"),
-                    (leaves, "bytes"),
-                    (arrives, "latency"),
-                )
-                peer.add_cause(path.goes_on(before, network.number, ends))
+            if world.path is not None:
+                peer.add_cause(world.path.sent(self, written, leaves, arrives))
             loop.at(arrives, _ARRIVE, peer, data)
 
     def _transmit_bulk(self, size: int, written_s: float) -> float:
@@ -165,8 +161,19 @@ class VirtualChannel(Pollable):
     def add_cause(self, cause: Piece | None) -> None:
         """Note the cause of a message that is on its way to this end."""
         if self.causes is None:
-            self.causes = deque()
+            self.causes = []
         self.causes.append(cause)
+
+    def note_arrival(self, cause: Piece | None, is_awaited: bool) -> None:
+        """Tell the path, if one is recorded, that something has reached this end."""
+        if cause is not None and (path := self.network.world.path) is not None:
+            path.arrived(self, cause, is_awaited)
+
+    def _signal_peer(self, event: Callable[..., None], when: float) -> None:
+        """Schedule an event of the peer that the kernel causes without any data."""
+        loop, path = self.network.loop, self.network.world.path
+        cause = None if path is None else path.sent(self, loop.now, loop.now, when)
+        loop.at(when, event, self.peer, cause)
 
     def _transmit_queue(self) -> None:
         """Transmit as much of the queue as fits into the window."""
@@ -186,9 +193,10 @@ class VirtualChannel(Pollable):
             if self.writer is not None:
                 self.writer.step()
 
-    def _on_window_freed(self, _: None = None) -> None:
+    def _on_window_freed(self, cause: Piece | None = None) -> None:
         """Continue sending, now that the peer's window update has arrived."""
         if self._queue is not None:
+            self.note_arrival(cause, is_awaited=True)
             self._transmit_queue()
 
     @property
@@ -223,7 +231,7 @@ class VirtualChannel(Pollable):
         """Take data that reaches this machine. If the reader now has all it waits for, its CPU
         begins to read as soon as it is free.
         """
-        cause = self.causes.popleft() if self.causes else None
+        cause = self.causes.pop(0) if self.causes else None
         if self._closed:
             self._answer_with_reset()
             return
@@ -233,9 +241,12 @@ class VirtualChannel(Pollable):
             here += data
         else:
             self._arrived = here = data
-        if self.reader is not None and not self._is_reading and len(here) >= self._wanted_bytes:
-            if cause is not None and (path := self.network.world.path) is not None:
-                self.network.woken(path, cause)
+        is_due = (
+            self.reader is not None and not self._is_reading and len(here) >= self._wanted_bytes
+        )
+        if cause is not None:
+            self.note_arrival(cause, is_due)
+        if is_due:
             self._read()
 
     def _read(self) -> None:
@@ -371,8 +382,9 @@ class VirtualChannel(Pollable):
         self.unread -= len(data)
         self.network.counters.reads += 1
         if data and self.peer._queue is not None:
-            loop = self.network.loop
-            loop.at(loop.now + self.latency_s, VirtualChannel._on_window_freed, self.peer)
+            self._signal_peer(
+                VirtualChannel._on_window_freed, self.network.loop.now + self.latency_s
+            )
         return data
 
     # -- the end
@@ -420,7 +432,7 @@ class VirtualChannel(Pollable):
         self._last_arrival_s = when
         if when < _NEVER:
             end = VirtualChannel._on_reset if reset else VirtualChannel._on_peer_closed
-            loop.at(when, end, self.peer)
+            self._signal_peer(end, when)
 
     def _end_delay_s(self) -> float:
         """Return how many seconds later than usual the peer learns that this end closed; infinity
@@ -433,16 +445,17 @@ class VirtualChannel(Pollable):
         late_s = links.late_s(*hosts, self.network.loop.now)
         return _NEVER if late_s is None else late_s
 
-    def _on_peer_closed(self, _: None = None) -> None:
+    def _on_peer_closed(self, cause: Piece | None = None) -> None:
         """Note that the peer has closed the connection. This event follows the arrival of all data
         that the peer sent.
         """
         self._ended = True
         # If a read is in progress, `_finish_read` resumes the reader once its CPU time is spent.
         if self.reader is not None and not self._is_reading:
+            self.note_arrival(cause, is_awaited=True)
             self.reader.step()
 
-    def _on_reset(self, _: None = None) -> None:
+    def _on_reset(self, cause: Piece | None = None) -> None:
         """Note that the peer's machine accepts no more data on this connection."""
         if self._closed:
             return
@@ -450,6 +463,7 @@ class VirtualChannel(Pollable):
         if self._error is None:
             self._error = ConnectionClosed("the connection was lost: reset by the peer")
         self._queue, self._queued_bytes = None, 0
+        self.note_arrival(cause, is_awaited=self.reader is not None or self.writer is not None)
         self._resume_waiting()
 
     def _answer_with_reset(self) -> None:

@@ -78,11 +78,6 @@ class BatchCosts:
         lookups = passes if request.op in _LOOK_UP_IN_EACH_PASS else 1
         return (len(request.keys) - 1) * (passes * self.parse_s + lookups * self.lookup_s)
 
-    def pass_s(self, request: Request) -> float:
-        """Return the store's seconds for each further pass over a whole request."""
-        lookup_s = self.lookup_s if request.op in _LOOK_UP_IN_EACH_PASS else 0.0
-        return (len(request.keys) - 1) * (self.parse_s + lookup_s)
-
     def client_s(self, sent_strings: int, received_strings: int) -> float:
         """Return the client's seconds for sending and receiving so many keys and values."""
         return sent_strings * self.client_send_s + received_strings * self.client_receive_s

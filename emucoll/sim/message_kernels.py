@@ -154,17 +154,19 @@ def follow_script(
     delays_s: Array,
     first_arrival_s: Array,
     last_arrival_s: Array,
+    done_s: Array,
     links_free_s: Array,
     _number: int,
 ) -> int:
     """Send and receive the messages of a `Script`, whose `sizes` are in bytes. `order` decides who
     gets a link first, so where links are shared, use `follow_script_in_time`.
 
-    `first_arrival_s` and `last_arrival_s` are scratch space for each message.
+    `first_arrival_s` and `last_arrival_s` get the times of each message, and `done_s` the time at
+    which each entry of `order` is done.
     """
     prices = all_prices[0]
     writes = 0
-    for entry in order:
+    for position, entry in enumerate(order):
         # `Script.order` has m for the send of message m, and ~m for its receive.
         message = max(entry, ~entry)
         size = sizes[message]
@@ -178,6 +180,7 @@ def follow_script(
         else:
             first_s, last_s = first_arrival_s[message], last_arrival_s[message]
             _receive_message(prices, sender, receiver, size, first_s, last_s)
+        done_s[position] = sender.now_s if entry >= 0 else receiver.now_s
     return 0
 
 
@@ -197,6 +200,7 @@ def follow_script_in_time(
     delays_s: Array,
     first_arrival_s: Array,
     last_arrival_s: Array,
+    done_s: Array,
     links_free_s: Array,
     events: Heap,
     runnable: Array,
@@ -246,6 +250,7 @@ def follow_script_in_time(
                 break
             else:
                 _receive_message(prices, sender, receiver, size, first_s, last_arrival_s[message])
+            done_s[cursor.position] = ranks[index].now_s
             cursor.position = next_positions[cursor.position]
     return 0
 

@@ -29,6 +29,7 @@ from emucoll.sim import message_kernels as kernels
 from emucoll.sim.cost import BULK_BYTES, Costs
 from emucoll.sim.event_heap import empty_heap
 from emucoll.sim.kernels import Kernel, one_record, read_only
+from emucoll.sim.script_path import ScriptTimes
 from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES
 
 _EVENTS_PER_CALL = 1 << 22
@@ -141,9 +142,9 @@ class MessageSimulation:
         inputs = map(read_only, (listeners, established_s[order], arrivals_s))
         _ACCEPT_PAIRS.run(prices, ranks, *inputs, steps=len(pairs))
 
-    def exchange(self, script: Script, record_bytes: int) -> None:
+    def exchange(self, script: Script, record_bytes: int) -> ScriptTimes:
         """Send and receive all messages of the script."""
-        sizes = script.sizes * record_bytes
+        sizes, connected_s = script.sizes * record_bytes, self.now_s.copy()
         # Only the first and the last chunk of a message have a delay.
         writes = np.count_nonzero(sizes) + np.count_nonzero(sizes > PEER_CHUNK_BYTES)
         order, senders, receivers = map(
@@ -152,7 +153,8 @@ class MessageSimulation:
         delays_s = self._sample_delays(int(writes))
         inputs = map(read_only, (order, senders, receivers, sizes, delays_s))
         n, arrivals_s = len(self._ranks), np.full((2, len(sizes)), kernels.NONE, np.float64)
-        arrays = self._prices, self._ranks, *inputs, *arrivals_s, self._links_free_s
+        done_s = np.zeros(len(order))
+        arrays = self._prices, self._ranks, *inputs, *arrivals_s, done_s, self._links_free_s
         if self._has_links and sizes.max(initial=0) >= BULK_BYTES:
             cursors = np.full(n, kernels.NONE, kernels.CURSOR)
             runnable = np.arange(n - 1, -1, -1)
@@ -161,6 +163,7 @@ class MessageSimulation:
         else:
             _FOLLOW_SCRIPT.run(*arrays, steps=len(sizes))
         np.maximum(self.now_s, self._ranks["drained_s"], out=self.now_s)
+        return ScriptTimes(script, connected_s, done_s, arrivals_s[1], self.now_s)
 
     def run_schedule(
         self,

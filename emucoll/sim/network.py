@@ -350,8 +350,8 @@ class _Connecting(Pollable):
         if self.network.world.path is not None:
             # This first cause is that of the connection itself. The listener removes it, so that
             # the remaining causes match the messages.
-            near.peer.causes = deque([self.path_until(loop.now + latency_s)])
-        loop.at(loop.now + latency_s, VirtualListener.established, listener, near.peer)
+            near.peer.add_cause(self.path_until(loop.now + latency_s))
+        loop.at(loop.now + latency_s, type(listener).established, listener, near.peer)
         if self.over:
             # The caller timed out or was cancelled during the handshake, so nothing owns this end.
             near.abort()
@@ -413,11 +413,8 @@ class VirtualListener(Pollable):
         if self.waiting is None:
             self.waiting = deque()
         self.waiting.append(channel)
-        path = self.network.world.path
-        if path is not None and channel.causes:
-            cause = channel.causes.popleft()
-            if self.reader is not None:
-                self.network.woken(path, cause)
+        if channel.causes:
+            channel.note_arrival(channel.causes.pop(0), is_awaited=self.reader is not None)
         if self.reader is not None:
             self.reader.step()
 
@@ -435,6 +432,8 @@ class VirtualListener(Pollable):
         network.counters.accepts += 1
         network.hold(channel)
         costs = network.costs
+        if network.world.path is not None:
+            network.world.path.work_for(channel)
         if costs.accept_s:
             await sleep_until(network.loop, network.cpu.spend(network.loop.now, costs.accept_s))
         return channel
@@ -455,5 +454,5 @@ class VirtualListener(Pollable):
     abort = close
 
 
-# A traced simulation (`emucoll.sim.causes`) has classes of its own.
+# A profile of the user's code has classes of its own.
 VirtualWorld.network_type, VirtualNetwork.listener_type = VirtualNetwork, VirtualListener

@@ -9,15 +9,17 @@ every second belongs to one process. If a process was busy when a message arrive
 the cause.
 
 This module only records. Pieces that are no longer the cause of anything are freed.
+`emucoll.sim.call_path` extends it from the phases of a plan to the calls of a user's code.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 What: TypeAlias = Literal["cpu", "sleep", "bytes", "latency", "syn-retry", "steps", "barrier"]
 """The activity that a piece's time was spent on."""
 Ends: TypeAlias = tuple[tuple[float, What], ...]
 """Successive pieces, each as its end time in seconds and its activity."""
+_ROUNDING_S = 1e-9
 
 
 class Piece(NamedTuple):
@@ -46,6 +48,37 @@ def extended(last: Piece | None, process: int, phase: str, ends: Ends) -> Piece 
             # This is twice as fast as `Piece(...)`, and a rank has dozens of pieces.
             last, since = tuple.__new__(Piece, (last, until, process, phase, what)), until
     return last
+
+
+class Cpu(Protocol):
+    """See `emucoll.sim.process.Serial`."""
+
+    free_at: float
+    busy_s: float
+
+    def done_s(self, now: float) -> float:
+        """Return how many seconds it has been busy until `now`."""
+
+
+class Process(Protocol):
+    """A process of the world, as far as its path needs it."""
+
+    number: int
+
+    @property
+    def cpu(self) -> Cpu:
+        """Its CPU."""
+
+
+class End(Protocol):
+    """One end of a connection."""
+
+    phase: str | None
+    """The phase for which this end works, if that may differ from the phase of its process."""
+
+    @property
+    def network(self) -> Process:
+        """The process that owns it."""
 
 
 class Path:
@@ -87,6 +120,31 @@ class Path:
     def goes_on(self, last: Piece | None, process: int, ends: Ends) -> Piece | None:
         """Return the chain `last`, `extended` by pieces of `process` in its present phase."""
         return extended(last, process, self._phases[process], ends)
+
+    def sent(self, end: End, written: float, leaves: float, arrives: float) -> Piece | None:
+        """Return the chain of causes of a message, from the times at which the CPU has written it,
+        at which it has left the network interface, and at which it arrives.
+        """
+        process = end.network.number
+        last, phase = self._last[process], self._phases[process]
+        since = 0.0 if last is None else last.until
+        woke_s = written - (end.network.cpu.done_s(written) - self._busy_s[process])
+        if woke_s > since + _ROUNDING_S:
+            last = self._last[process] = extended(last, process, phase, ((woke_s, "sleep"),))
+        # The process's own chain does not get the CPU time, or a busy server's would never end.
+        ends: Ends = ((written, "cpu"), (leaves, "bytes"), (arrives, "latency"))
+        return extended(last, process, phase, ends)
+
+    def arrived(self, end: End, cause: Piece, is_awaited: bool) -> None:
+        """Record that something has reached a process because of `cause`. Where the CPU is still
+        busy with other work, that work is the reason for what follows.
+        """
+        process = end.network
+        if is_awaited and process.cpu.free_at <= cause.until:
+            self.woken(process.number, cause, process.cpu.busy_s)
+
+    def work_for(self, end: End) -> None:
+        """Record that the next work of a CPU is for a connection. A phase does not depend on it."""
 
     def woken(self, process: int, cause: Piece | None, busy_s: float) -> None:
         """Record that a wait of a process was ended by `cause`, when its CPU had worked for

@@ -12,7 +12,7 @@ from emucoll.net.counters import Counters
 from emucoll.sim.cost import Costs
 from emucoll.sim.faults import Links
 from emucoll.sim.loop import VirtualLoop
-from emucoll.sim.path import Path, Piece
+from emucoll.sim.path import Path
 
 
 class Serial:
@@ -74,6 +74,3 @@ class SimulatedProcess(Protocol):
 
     def queue_for_link(self, seconds: float) -> float:
         """Give the link of the process's host a write of `seconds`, and return when it is sent."""
-
-    def woken(self, path: Path, cause: Piece | None) -> None:
-        """Record that a wait of the process ended because of `cause`."""

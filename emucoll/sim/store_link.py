@@ -2,7 +2,7 @@
 
 A link lies on top of an ordinary connection, and charges each message the time and the bytes that
 it would take there. It schedules the same events in the same order, so a run has the same result
-with and without links. It knows nothing of faults, or of the recording of causes.
+with and without links. It knows nothing of faults.
 
 A link can be detached at any moment. The messages that are under way then become bytes.
 """
@@ -15,6 +15,7 @@ from emucoll.net.waits import Stepped
 from emucoll.servers.store import READ_BYTES, StoreServer
 from emucoll.sim.channel import VirtualChannel
 from emucoll.sim.cost import Costs
+from emucoll.sim.path import Piece
 from emucoll.wire.tcpstore import LIBUV_LIMITS, Op, Request, encode
 
 _EMPTY_REQUESTS = (
@@ -30,6 +31,13 @@ _MAX_KEY_BYTES = LIBUV_LIMITS.key_bytes
 def supports(costs: Costs) -> bool:
     """Return whether links work with these costs. A channel has other rules for what is free."""
     return min(costs.send_s, costs.recv_s, costs.byte_s) > 0
+
+
+def _arrive_as_bytes(end: VirtualChannel, data: bytes, cause: Piece | None) -> None:
+    """Deliver a message that was under way when its link was detached."""
+    if cause is not None:  # it comes before whatever the channel has sent since
+        end.causes = [cause, *(end.causes or ())]
+    end._arrive(data)
 
 
 class Client(Stepped, Protocol):
@@ -49,6 +57,7 @@ class StoreLink:
         "_arrived_bytes",
         "_client",
         "_client_end",
+        "_path",
         "_reply",
         "_store_end",
         "_window_bytes",
@@ -58,6 +67,7 @@ class StoreLink:
     def __init__(self, channel: VirtualChannel, store: StoreServer) -> None:
         """`channel` is the client's end of a connection that the store has accepted."""
         self._client_end, self._store_end, self.store = channel, channel.peer, store
+        self._path = channel.network.world.path
         self._window_bytes = min(channel.network.costs.window_bytes, READ_BYTES)
         """The unread bytes up to which a message is sent at once, and read in one piece."""
         self._client: Client | None = None
@@ -83,7 +93,7 @@ class StoreLink:
             return 0
         if self._client is None and not self._attach(client):
             return 0
-        self._transmit(self._client_end, size, StoreLink._request_arrives, (request, size))
+        self._transmit(self._client_end, size, StoreLink._request_arrives, request)
         return size
 
     def _attach(self, client: Client) -> bool:
@@ -137,14 +147,18 @@ class StoreLink:
             arrival_s = max(arrival_s + network.world.jitter(), end._last_arrival_s)
         end._last_arrival_s = arrival_s
         end.peer.unread += size
-        network.loop.at(arrival_s, on_arrival, self, message)
+        cause = None if self._path is None else self._path.sent(end, written_s, left_s, arrival_s)
+        network.loop.at(arrival_s, on_arrival, self, (message, size, cause))
 
-    def _request_arrives(self, message: tuple[Request, int]) -> None:
+    def _request_arrives(self, message: tuple[Request, int, Piece | None]) -> None:
         """Let the store's CPU read a request, together with any that it has yet to read."""
-        request, size = message
+        request, size, cause = message
         if self._client is None:
-            self._store_end._arrive(encode(request))
-        elif self._arrived is not None:
+            _arrive_as_bytes(self._store_end, encode(request), cause)
+            return
+        if cause is not None and self._path is not None:
+            self._path.arrived(self._store_end, cause, self._arrived is None)
+        if self._arrived is not None:
             self._arrived.append(request)
             self._arrived_bytes += size
         else:
@@ -173,11 +187,14 @@ class StoreLink:
         elif size:
             self._transmit(store_end, size, StoreLink._reply_arrives, reply)
 
-    def _reply_arrives(self, reply: bytes) -> None:
+    def _reply_arrives(self, message: tuple[bytes, int, Piece | None]) -> None:
         """Let the client's CPU read a reply."""
+        reply, _, cause = message
         if self._client is None:
-            self._client_end._arrive(reply)
+            _arrive_as_bytes(self._client_end, reply, cause)
             return
+        if cause is not None and self._path is not None:
+            self._path.arrived(self._client_end, cause, True)
         self._reply = reply
         network = self._client_end.network
         read_s = network.cpu.spend(network.loop.now, network.costs.recv_s)

@@ -7,7 +7,6 @@ from typing import Any, TypeAlias
 import pytest
 
 from tests.cli.command import Commands, Ended
-from tests.given_clock import with_given_clock
 from tests.repositories import commit, write
 
 pytestmark = [pytest.mark.timeout(600)]
@@ -31,8 +30,7 @@ def check(emucoll: Commands, tmp_path: Path) -> Check:
         commit(top := tmp_path / "repository", {"mine.py": base})
         write(top, {"mine.py": candidate})
         words = ("--program", "mine:main", "--base", "main", "--markdown", tmp_path / "comment.md")
-        clock = with_given_clock()
-        with emucoll.start("check", *words, *options, "--json", cwd=top, env=clock) as running:
+        with emucoll.start("check", *words, *options, "--json", cwd=top) as running:
             return running.end(within_s=500)
 
     return run_check
@@ -108,7 +106,7 @@ def test_start_skew_gates_a_timeout(check: Check) -> None:
 def test_shorter_timeout_is_mentioned_without_a_skew(check: Check) -> None:
     base = BASE + "    store.wait(['a/1'], timedelta(seconds=100))\n"
     ended = check(base.replace("100", "5"), "--max-np", 128, base=base)
-    assert ended.exit_code == 0 and "--start-skew" in ended.document["not_checked"][0]
+    assert ended.exit_code == 0 and "--start-skew" in " ".join(ended.document["not_checked"])
 
 
 @pytest.mark.full

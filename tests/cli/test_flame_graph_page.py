@@ -25,7 +25,7 @@ SEARCH = """(() => {
 
 @pytest.mark.parametrize("file", ["report.html", "target.svg"])
 def test_click_zooms_and_search_adds_up(tmp_path: Path, file: str) -> None:
-    result = small_profile(program="examples.slow_startup:main")
+    result = small_profile(program="examples.slow_startup:main", max_size=8192)
     (tmp_path / "result.json").write_bytes(to_json(result))
     write_report(str(tmp_path))
     stacks = result.stacks_at_target

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from tests.cli.command import CHECKOUT, Commands, is_sampled_run, send
-from tests.given_clock import with_given_clock
 
 TINY = ("-np", "2,4,6,8", "--repeat", 1, "--no-sample", "--json")
 
@@ -126,7 +125,7 @@ def is_past_the_first_sizes(progress: str) -> bool:
 def test_a_job_that_would_fail_says_so_first(emucoll: Commands, name: str, exit_code: int) -> None:
     # With so small a budget, the small sizes end before those that fail.
     options = ("--program", f"{AT_SCALE}:late_{name}", "--target", 24_576, "--budget", "30s")
-    ended = emucoll.on_terminal("profile", *options, cwd=CHECKOUT, env=with_given_clock())
+    ended = emucoll.on_terminal("profile", *options, cwd=CHECKOUT)
     assert ended.exit_code == exit_code, ended.err
     shown = " ".join(ended.out.decode().split())
     assert shown.index("A job of 24,576 ranks would fail at") < shown.index("the bottleneck is")

@@ -46,7 +46,7 @@ def spin_lock(store: Any, rank: int, world_size: int) -> None:
 def hidden_loop(store: Any, rank: int, world_size: int) -> None:
     if rank == 3:
         for pair in range(world_size * world_size):  # hidden_loop
-            assert pair >= 0
+            assert pair >= 0  # hidden_loop
     else:
         time.sleep(2)
     _barrier(store, world_size)
@@ -57,7 +57,7 @@ def loop_in_chain(store: Any, rank: int, world_size: int) -> None:
     if rank:
         store.wait([f"done/{rank - 1}"])
     for other in range(world_size):  # loop_in_chain
-        assert other >= 0
+        assert other >= 0  # loop_in_chain
     store.set(f"done/{rank}", "1")
 
 

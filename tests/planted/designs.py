@@ -14,13 +14,26 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 TARGET = 36_864
-GROUPS = (8, 16, 64, 72, 256, 512, 1024, 2048, 4096)
+GROUPS = (8, 16, 64, 72, 256, 512, 1024, 2048, 4096, 56, 200, 1000, 2600)
+"""The last four divide neither the target nor its fractions."""
 _CLUSTER = "h100-roce-98k"
 _COORDINATORS = ("0", "n - 1", "n // 2")
 _FLAW = "# flaw"
 
+_HELPER = f"""
+
+def count_ranks(n):
+    seen = []
+    for peer in range(n):
+        if f"host{{peer}}" not in seen:  {_FLAW}
+            seen.append(f"host{{peer}}")
+    return len(seen)
+"""
+"""Every rank calls it to choose its peers, so the full run has to share its result."""
+
 _PROGRAM = """\
 import json
+import pickle
 import time
 from datetime import timedelta
 
@@ -62,6 +75,9 @@ store.get(f"address/{first + (seat + 1) % size}")""",
     "leader plans": """
 if seat == 0:
     store.set(f"plan/{group}", str(len(json.dumps({peer: [peer] * 8 for peer in range(size)}))))""",
+    "pickled cards": """
+store.set(f"card/{rank}", pickle.dumps({"rank": rank, "nics": [f"mlx5_{k}" for k in range(8)]}))
+assert pickle.loads(store.get(f"card/{first + (seat + 1) % size}"))["nics"]""",
     "short pause": """
 time.sleep(0.3 + 0.0001 * seat)""",
 }
@@ -101,6 +117,21 @@ store.wait(["hosts"])""",
 if rank == coordinator:
     store.set("table", bytes(16 * n))
 store.get("table")  {_FLAW}""",
+        "all read a pickled table": f"""
+if rank == coordinator:
+    store.set("cards", pickle.dumps({{peer: f"10.0.{{peer}}:29500" for peer in range(n)}}))
+store.get("cards")  {_FLAW}""",
+        "coordinator pickles again": f"""
+if rank == coordinator:
+    blob = pickle.dumps({{}})
+    for start in range(0, n, 32):
+        cards = {{peer: [f"host{{peer}}"] for peer in range(start, start + 32)}}
+        blob = pickle.dumps(pickle.loads(blob) | cards)  {_FLAW}
+    store.set("length", str(len(blob)))
+store.get("length")""",
+        "all choose their peers": """
+store.get(f"address/{count_ranks(n) - 1 - rank}")
+barrier(store, "chosen", n)""",
     }
     if 64 <= group <= 72:
         flaws["leaders read all leaders"] = f"""
@@ -144,7 +175,7 @@ async def broadcast(comm, members, me):
 async def main(comm):
     group, seat = divmod(comm.rank, GROUP)
     members = range(group * GROUP, min(comm.nranks, (group + 1) * GROUP))
-    leaders = range(0, comm.nranks, GROUP)
+    leaders = range(0, {nranks}, GROUP)
     await gather(comm, members, seat)
     if seat == 0:
         await gather(comm, leaders, group)
@@ -167,6 +198,7 @@ table = {{}}
 for start in range(0, comm.nranks if group == 0 else 0, 64):
     table.update({{peer: {{"port": peer % 8}} for peer in range(start, start + 64)}})
     assert json.dumps(table)  {_FLAW}""",
+    "all choose their peers": _HEALTHY_ALLGATHER_STEP,
 }
 
 
@@ -187,17 +219,19 @@ def design(seed: int) -> Design:
     rng = random.Random(seed)
     group, is_flawed = GROUPS[seed % len(GROUPS)], seed % 4 != 3
     if seed % 5 == 4:
-        flaw = rng.choice(sorted(_FLAWS_OF_ALLGATHER)) if is_flawed else None
+        option, flaw = "--allgather", rng.choice(sorted(_FLAWS_OF_ALLGATHER)) if is_flawed else None
         step = _FLAWS_OF_ALLGATHER[flaw] if flaw else _HEALTHY_ALLGATHER_STEP
-        source = _ALLGATHER.format(group=group, step=_indented(step, 8))
-        return Design("--allgather", group, flaw, source)
-    steps = rng.sample(list(_HEALTHY_STEPS.values()), 2)
-    flaws = _flaws_of_program(group, seconds=rng.uniform(15, 60))
-    flaw = list(flaws)[seed % 7 % len(flaws)] if is_flawed else None  # so that all flaws occur
-    if flaw:
-        steps.insert(rng.randrange(3), flaws[flaw])
-    head = _PROGRAM.format(group=group, coordinator=rng.choice(_COORDINATORS))
-    return Design("--program", group, flaw, head + "".join(_indented(s, 4) + "\n" for s in steps))
+        nranks = "count_ranks(comm.nranks)" if flaw == "all choose their peers" else "comm.nranks"
+        source = _ALLGATHER.format(group=group, step=_indented(step, 8), nranks=nranks)
+    else:
+        steps = rng.sample(list(_HEALTHY_STEPS.values()), 2)
+        flaws = _flaws_of_program(group, seconds=rng.uniform(15, 60))
+        option, flaw = "--program", rng.choice(list(flaws)) if is_flawed else None
+        if flaw:
+            steps.insert(rng.randrange(3), flaws[flaw])
+        source = _PROGRAM.format(group=group, coordinator=rng.choice(_COORDINATORS))
+        source += "".join(_indented(step, 4) + "\n" for step in steps)
+    return Design(option, group, flaw, source + (_HELPER if "count_ranks" in source else ""))
 
 
 class Truth(NamedTuple):
@@ -207,30 +241,37 @@ class Truth(NamedTuple):
 
 
 _FULL_RUN = """
-import sys, design
+import functools, sys, time, design
 from emucoll import api
 from emucoll.collectives.dry_run import allow_long_turns
 is_program = sys.argv[1] == "--program"
 code = dict(program="design:main", charge_cpu=True) if is_program else dict(allgather="design:main")
+helper_s = 0.0
+if hasattr(design, "count_ranks"):
+    design.count_ranks = functools.cache(design.count_ranks)
+    if not is_program:  # a program's first rank is charged its time, and the others wait for it
+        began_s = time.thread_time()
+        design.count_ranks({n})
+        helper_s = time.thread_time() - began_s
 with allow_long_turns(600):
     result = api.run(api.spec(np={n}, world="virtual", cluster="{cluster}", **code))
 assert result.ok, result.error
 # The computation of an AllGather takes no virtual time, so its ranks have timed themselves.
-print(result.total_s + (0 if is_program else max(design.computing_s.values())))
+print(result.total_s + helper_s + (0 if is_program else max(design.computing_s.values())))
 """
 
 
-def _children_cpu_s() -> float:
+def children_cpu_s() -> float:
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime
 
 
 def run_in_full(made: Design, folder: Path, target: int = TARGET) -> Truth:
     (folder / "design.py").write_text(made.source)
-    began_s = _children_cpu_s()
+    began_s = children_cpu_s()
     command = [sys.executable, "-c", _FULL_RUN.format(n=target, cluster=_CLUSTER), made.option]
     total_s = float(subprocess.check_output(command, cwd=folder))
-    return Truth(total_s, _children_cpu_s() - began_s)
+    return Truth(total_s, children_cpu_s() - began_s)
 
 
 def profile(made: Design, folder: Path, budget_s: float, target: int = TARGET) -> dict[str, Any]:
@@ -248,14 +289,18 @@ class Grade(NamedTuple):
     """Whether the profile gives a total that is right within a factor of 2."""
     miss: float
     """The factor by which the truth lies outside the total's range; 1 if it does not."""
+    is_confidently_wrong: bool
+    """Whether the verdict names another line, or that factor is more than 2."""
 
 
 def grade(made: Design, truth: Truth, result: dict[str, Any]) -> Grade:
     file, _, line = ((result["verdict"] or {}).get("location") or "").partition(":")
     blamed = made.source.splitlines()[int(line) - 1] if file == "design.py" else ""
     has_line = blamed.endswith(_FLAW) if made.flaw else result["verdict"] is not None
+    has_wrong_line = result["verdict"] is not None and not has_line
     if (total_s := result["total_at_target_s"]) is None:
-        return Grade(has_line, has_total=False, miss=1.0)
+        return Grade(has_line, has_total=False, miss=1.0, is_confidently_wrong=has_wrong_line)
     low_s, high_s = result["whole_low_s"] or total_s, result["whole_high_s"] or total_s
     miss = max(1.0, low_s / truth.total_s, truth.total_s / high_s)
-    return Grade(has_line, abs(math.log2(total_s / truth.total_s)) <= 1, miss)
+    has_total = abs(math.log2(total_s / truth.total_s)) <= 1
+    return Grade(has_line, has_total, miss, is_confidently_wrong=has_wrong_line or miss > 2)

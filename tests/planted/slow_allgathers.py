@@ -26,5 +26,5 @@ async def _double(comm: Comm) -> None:
 async def plans_all_pairs(comm: Comm) -> None:
     if comm.rank == 0:
         for pair in range(comm.nranks**2):  # plans_all_pairs
-            assert pair >= 0
+            assert pair >= 0  # plans_all_pairs
     await _double(comm)

@@ -79,12 +79,6 @@ class Estimate(NamedTuple):
         above = math.hypot(math.log(self.high / self.value), math.log(other.high / other.value))
         return Estimate(value / math.exp(below), value, value * math.exp(above), is_supported)
 
-    def with_slower_growth(self, powers: float, reach: float) -> "Estimate":
-        """Return the amount with a range that also covers a growth of so many powers of n less,
-        over the last factor `reach` of its size.
-        """
-        return self._replace(low=min(self.low, self.value / reach ** max(0.0, powers)))
-
     def scaled_to(self, value: float) -> "Estimate":
         """Return another amount that is as uncertain as this one."""
         if self.low == self.high or not self.value:
@@ -168,18 +162,6 @@ class Curve:
             self.failure or other.failure,
         )
 
-    def inverse(self) -> "Curve":
-        """Return 1 divided by an amount that is above 0."""
-
-        def estimate(n: float) -> Estimate:
-            low, value, high, is_supported = self.estimate(n)
-            return Estimate(1 / high, 1 / value, 1 / low, is_supported)
-
-        exponent = self.exponent
-        if exponent is not None:
-            exponent = Exponent(-exponent.value, -exponent.high, -exponent.low)
-        return Curve(estimate, Order(-self.order.power, -self.order.logs), exponent, self.failure)
-
 
 def term(factor: float, order: Order = ONE, spread: float = 1.0) -> Curve:
     """Return the curve `factor × order`. The truth may be `spread` times as large or as small."""
@@ -200,14 +182,3 @@ def as_guess(curve: Curve, failure: str = NONE_FITS) -> Curve:
         return curve.estimate(n)._replace(is_supported=False)
 
     return Curve(estimate, curve.order, curve.exponent, failure, threshold=curve.threshold)
-
-
-def sum_of(curves: Iterable[Curve], target: int) -> Curve:
-    """Return the sum of amounts. It has the growth of the one that is largest at `target`."""
-    curves = list(curves)
-    largest = max(curves, key=lambda curve: curve.at(target))
-
-    def estimate(n: float) -> Estimate:
-        return add_up(curve.estimate(n) for curve in curves)
-
-    return Curve(estimate, largest.order, largest.exponent, largest.failure)

@@ -52,6 +52,7 @@ from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.network import Serial, VirtualNetwork, VirtualWorld
 from emucoll.sim.path import Path
 from emucoll.sim.rounds import Noise, Times, latencies_between, wires
+from emucoll.sim.script_path import ScriptTimes
 from emucoll.spans import PER_CLIENT, SpanLog
 from emucoll.trace import Timed, Unmetered
 from emucoll.wire.nccl import UniqueId, root_ranks
@@ -113,6 +114,8 @@ class SimulatedCluster:
         self.charges = local_work_seconds(resolved, setting)
         self.on_rounds: Callable[[int], object] = lambda rounds: None
         """Called with the number of rounds by which a vectorized AllGather has advanced."""
+        self.on_script: Callable[[ScriptTimes], object] = lambda times: None
+        """Called when the times of an AllGather that is written as a coroutine were computed."""
         # The processes.
         self.ranks: list[Rank] = []
         self.networks: list[VirtualNetwork] = []

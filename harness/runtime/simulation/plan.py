@@ -490,7 +490,14 @@ class VectorizedInitialization(Initialization):
     def _record_critical_path(self, path: Path, rank: int) -> None:
         """Record the chain of causes of `rank` through the steps that were computed together."""
         formed = self._formation_path or path.last_piece
-        last = path_through_steps(self._computed_steps, rank, self._extent.host_map, formed)
+        store = self._cluster.store_network
+        last = path_through_steps(
+            self._computed_steps,
+            rank,
+            self._extent.host_map,
+            formed,
+            store.number if store else rank,
+        )
         path.woken(rank, last, self._cluster.networks[rank].cpu.busy_s)
 
     def _compute_in_order(self, steps: list[Step], times: Times) -> Times:
@@ -498,7 +505,8 @@ class VectorizedInitialization(Initialization):
         `times` has when each rank begins.
         """
         for step in steps:
-            begins_s, peers = times, NO_PEERS
+            reached_s = begins_s = times
+            peers = NO_PEERS
             match step:
                 case Gather():
                     times = self._compute_gather(self._gather_calls[step.phase], begins_s)
@@ -516,7 +524,7 @@ class VectorizedInitialization(Initialization):
                     times = self._compute_barriers(begins_s)
             _add_spans(self._cluster.trace, step.phase, peers, begins_s, times)
             if self._cluster.world.path is not None:
-                self._computed_steps.append(ComputedStep(step, begins_s, times))
+                self._computed_steps.append(ComputedStep(step, reached_s, times))
             if step.phase in self._coroutine_starts:
                 _divide_at_last_start(self._cluster.trace, step.phase, begins_s)
         return times

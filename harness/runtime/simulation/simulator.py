@@ -219,13 +219,12 @@ class VirtualRun(SimulatedCluster):
             self._program.shared.make_connection = partial(DirectConnection, self.store)
 
     def _allows_direct_connections(self) -> bool:
-        """Return whether a program's requests may skip their encoding. Faults and critical paths
-        need the ordinary connections.
+        """Return whether a program's requests may skip their encoding. Faults need the ordinary
+        connections.
         """
         assert self.store_network is not None
         is_supported = supports(self.world.costs) and supports(self.store_network.costs)
-        is_observed = self.watches_calls() or self.world.path is not None
-        return is_supported and not is_observed and self.world.links is None
+        return is_supported and not self.watches_calls() and self.world.links is None
 
     def _make_program(self, make_ranks: Callable[..., ProgramRanks], job: Job) -> ProgramRanks:
         return make_ranks(

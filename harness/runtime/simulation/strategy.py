@@ -56,9 +56,9 @@ def choose_strategy(cluster: SimulatedCluster) -> Strategy:
         bool(vectorized) or (is_formation_alone and is_only_timed)
     )
 
-    # The critical path can be traced back through computed steps, but not through a lookup or
-    # through process groups, where it follows the ranks' individual requests.
-    can_compute_path = setting.times_only and not (plan.has_lookup or spec.groups)
+    # The critical path can be traced back through computed steps, but not through process groups,
+    # where it follows the ranks' individual requests.
+    can_compute_path = setting.times_only and not spec.groups
     computes_all_steps = (
         vectorizes_barriers
         and all(gather.phase in vectorized for gather in plan.gathers)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.hosts import HostMap
-from emucoll.plans.steps import Barrier, Gather, Step
+from emucoll.plans.steps import Barrier, Gather, Lookup, Step
 from emucoll.sim.clients import Answers
 from emucoll.sim.path import PathOfRank, Piece, What, extended
 from emucoll.sim.rounds import Times
@@ -39,14 +39,20 @@ def path_through_steps(
     rank: int,
     host_map: HostMap,
     path_until_formed: PathOfRank,
+    store: int,
 ) -> Piece | None:
     """Return the chain of causes that leads to the end of `rank`. A collective belongs to the
-    participant that comes last. `path_until_formed` returns a rank's chain before the first step.
+    participant that comes last, and a lookup to the process `store`, which all ranks ask at once.
+    `path_until_formed` returns a rank's chain before the first step.
     """
     backward: list[tuple[int, str, float, What]] = []
     for step, begins_s, ends_s in reversed(steps):
         until_s = float(ends_s[rank])
         what: What = "sleep"  # that is how ranks pass the time of local work
+        if isinstance(step, Lookup):
+            backward.append((store, step.phase, until_s, "cpu"))
+            rank = int(begins_s.argmax())
+            continue
         if isinstance(step, Gather):
             rank, what = int(begins_s.argmax()), "steps"
         elif isinstance(step, Barrier):

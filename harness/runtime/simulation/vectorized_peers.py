@@ -76,7 +76,7 @@ class VectorizedPeers:
         new_pairs = np.setdiff1d(script.pairs, self._pairs, assume_unique=True)
         self._pairs = np.concatenate((self._pairs, new_pairs))
         simulation.connect(new_pairs)
-        simulation.exchange(script, record_bytes)
+        cluster.on_script(simulation.exchange(script, record_bytes))
         cluster.on_rounds(script.rounds)
         if not cluster.networks:  # no rank runs, and only times are wanted
             return

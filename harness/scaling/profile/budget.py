@@ -1,8 +1,7 @@
 """The time that a profile may take, and what a larger simulation would take of it."""
 
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from time import monotonic
 
 from emucoll.harness.results.analysis.curves import exponent_between
@@ -26,17 +25,6 @@ class Budget:
     def left_s(self, share: float = 1.0) -> float:
         """Return the time that is left until `share` of the budget is used."""
         return share * self.total_s - self.used_s
-
-    def spend(self, seconds: float) -> None:
-        """Count time that the clock has not seen, such as that of another process."""
-        self._began_s -= seconds
-
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Do not count the time of the block."""
-        began_s = self._clock()
-        yield
-        self._began_s += self._clock() - began_s
 
 
 def predict_cost(costs: Sequence[tuple[int, float]], n: int, min_cost: float = 0.0) -> float:

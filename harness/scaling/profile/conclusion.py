@@ -38,6 +38,8 @@ def conclude(
         result.whole_at_target_s = whole.value
         if whole.high > 1.001 * whole.low:  # and not just by a few microseconds of computation
             result.whole_low_s, result.whole_high_s = whole.low, whole.high
+    else:
+        result.whole_low_s = measured.least_total_s
 
     groups = ranking.group_by_line([cost for cost in measured.costs if not cost.is_remainder])
     ranked = [cost for group in groups for cost in group]

@@ -157,7 +157,6 @@ class Proof(NamedTuple):
     confirmed: bool = False
     experiment: Experiment | None = None
     hides: str | None = None
-    saves_with_hidden_s: float | None = None
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -187,8 +186,6 @@ class JobCost:
     """Whether a run was stopped here, so that only the least time at the target is known."""
     step_s: float = 0.0
     """The part of its time at the target that a script pays at each of its steps."""
-    has_stalled_target: bool = False
-    """Whether the run of the target was stopped while ranks retried this call."""
     is_prohibitive: bool = False
     """Whether it comes before all other costs, as memory does that does not fit into a host."""
     is_always_listed: bool = False
@@ -219,6 +216,8 @@ class Costs:
     """The time at the target to which shares refer; None if the times of the costs overlap."""
     total_s: float | None = None
     """The time until the last rank finishes at the target, if the workload knows it."""
+    least_total_s: float | None = None
+    """A lower bound of that time, if it is not known."""
     largest_total_s: float = 0.0
     """That time at the largest size, which `whole` has to reach to be plausible."""
     second_view: Sequence[JobCost] = ()

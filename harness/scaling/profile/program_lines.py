@@ -1,14 +1,14 @@
 """Follows what each line of a program has done over the sizes, and estimates what that costs."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, TypeAlias
 
-from emucoll.harness.results.analysis.curves import Curve, Estimate
-from emucoll.harness.results.analysis.growth import fit_growth
+from emucoll.harness.results.analysis.curves import Curve
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.scaling.profile.costs import Kind, Quantity
+from emucoll.harness.scaling.profile.fits import fit_largest
 from emucoll.harness.scaling.profile.phases import SERVER_PHASE
 from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown
 from emucoll.harness.scaling.profile.source_lines import definition_of
@@ -41,8 +41,6 @@ class Line:
     kind: Kind
     counts: dict[Traffic, dict[int, int]] = field(default_factory=dict)
     """The sums over all ranks, by resource and size."""
-    fitted_from: int = 0
-    """The smallest size that its growth is fitted to."""
 
     @cached_property
     def quantities(self) -> dict[Traffic, Quantity]:
@@ -61,14 +59,8 @@ class Line:
         }
 
     def _fit(self, by_size: Mapping[int, int]) -> Curve:
-        fitted = {n: count for n, count in by_size.items() if n >= self.fitted_from}
-        curve, largest = fit_growth(fitted, noise=None, target=self.target), max(fitted)
-
-        def estimate(n: float) -> Estimate:
-            # A rank's own traffic stops growing once its group is full, perhaps above these sizes.
-            return curve.estimate(n).with_slower_growth(curve.order.power - 1, n / largest)
-
-        return replace(curve, estimate=estimate)
+        """Fit the largest sizes, since a rank's traffic stops growing once its group is full."""
+        return fit_largest(by_size, self.target, is_measured=False)
 
     @property
     def phase(self) -> str:

@@ -91,7 +91,7 @@ def why_undecided(measured: Costs, ranked: Sequence[JobCost], target: int) -> st
     if not ranked:
         return "No cost was large enough to be measured."
     worst = ranked[0]
-    if worst.is_prohibitive or worst.has_stalled_target:
+    if worst.is_prohibitive:
         return None
     if worst.is_lower_bound:
         if all(weight_s(worst) >= weight_s(cost) for cost in ranked):

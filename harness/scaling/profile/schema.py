@@ -41,7 +41,9 @@ class SizeRun(msgspec.Struct, frozen=True, kw_only=True):
     n: int
     """The number of ranks."""
     outcome: Outcome
-    """It is `too-slow` if emucoll has stopped the run, because its time or memory was used up."""
+    """It is `too-slow` if emucoll has stopped the run, because its time or memory was used up. A
+    run that is predicted not to fit is `not-tried`.
+    """
     location: str | None = None
     """The line of your code that failed, or that the run was busy with, as `file:line`."""
     reason: str | None = None
@@ -178,8 +180,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The source code around `location`, with line numbers."""
     saves_s: float | None = None
     """The time that the job would gain at the target size without this cost. It is less than the
-    cost's own time if another cost would take its place. For a script, it is the line's own time,
-    and so an upper limit.
+    cost's own time if another cost would take its place. Unless the target was simulated without
+    it, it is the line's own time, and so an upper limit.
     """
     confirmed: bool = False
     """True if a simulation without this cost has shown the gain. `experiment` has its size."""
@@ -188,7 +190,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     hides: str | None = None
     """The location of a cost that would take this one's place, so that both must be removed."""
     saves_with_hidden_s: float | None = None
-    """The time that the job would gain at the target size without both."""
+    """The time that the job would gain without both. Only results up to 0.8.0 have it."""
     kind: Literal["measured", "simulated"]
     """Whether the law was fitted to measured or to simulated amounts."""
     cause: str | None = None
@@ -208,8 +210,8 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     resource: str
     """What is used, such as `cpu` or `requests`. For ranks, `memory` is how much the workers'
     memory grew after the ranks started. With `--library`, `memory` is the peak memory of one rank,
-    and the resource can also be `gpu-memory` or `gpu-calls`. For a program, `lines` is the number
-    of lines that the busiest rank executes in a loop.
+    and the resource can also be `gpu-memory` or `gpu-calls`. Up to 0.8.0, a program also had
+    `lines`, how often the busiest rank executes a line that computes.
     """
     function: str | None = None
     """The function whose sampled CPU time this entry describes. `phase` is then empty. For a
@@ -353,7 +355,9 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     `prediction.cpu_s`.
     """
     whole_low_s: float | None = None
-    """If that time is extrapolated, its range is from `whole_low_s` to `whole_high_s`."""
+    """If that time is extrapolated, its range is from `whole_low_s` to `whole_high_s`. If it is not
+    known, `whole_low_s` may still give a lower bound.
+    """
     whole_high_s: float | None = None
     cluster: str | None = None
     """The description of the simulated cluster."""

@@ -111,7 +111,10 @@ def describe_total(result: ProfileResult, spec: ProfileSpec, basis: str = "simul
         why = "no fit supports a figure"
         if has_warning(result, SOCKETS_ONLY) or not result.findings:
             why = "it could not be simulated"
-        return Statement("time", f"The total time at the target is not known, because {why}.")
+        text = f"The total time at the target is not known, because {why}."
+        if result.whole_low_s:
+            text += f" It is at least {format_duration(result.whole_low_s)} (simulated)."
+        return Statement("time", text)
     whole_s, extra = result.whole_at_target_s or simulated_s, ""
     if whole_s > simulated_s and not math.isclose(whole_s, simulated_s):
         extra = (
@@ -122,6 +125,12 @@ def describe_total(result: ProfileResult, spec: ProfileSpec, basis: str = "simul
     if is_projected or extra or spec.groups is not None:
         basis = "projected" + describe_range(result.whole_low_s, result.whole_high_s, "s")
     total = f"{format_duration(whole_s)} ({basis})"
+    if spec.follows_causes and has_warning(result, TARGET_NOT_SIMULATED):
+        largest = largest_finished(result)
+        extra += (
+            f" The target has {spec.target / largest:.3g} times the ranks of the largest job that "
+            "has finished."
+        )
     if result.fails:
         extra += " That assumes that the job does not fail."
     if spec.is_of_recovery:
@@ -188,9 +197,10 @@ def describe_timed_jobs(result: ProfileResult) -> list[str]:
 def describe_skipping(result: ProfileResult) -> list[Statement]:
     """Say which statements most ranks of the largest such run have skipped."""
     runs = [run for run in (*result.other_runs, result.target_run) if run and run.skipped]
-    if not runs:
+    largest = max(runs, key=lambda run: run.n, default=None)
+    if largest is None or largest.n < largest_complete(result):
         return []
-    return [Statement("skipped", describe_skipped(max(runs, key=lambda run: run.n)))]
+    return [Statement("skipped", describe_skipped(largest))]
 
 
 def describe_skipped(run: SizeRun) -> str:

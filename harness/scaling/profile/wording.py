@@ -286,8 +286,6 @@ class Wording:
             statements.append(Statement("saving", text))
         if finding.hides is not None:
             text = f"The cost at {finding.hides} would take its place, so both have to go."
-            if finding.saves_with_hidden_s is not None:
-                text += f" That would save {format_duration(finding.saves_with_hidden_s)}."
             statements.append(Statement("also", text, has_path=True))
         return statements
 

@@ -15,7 +15,7 @@ from emucoll.harness.scaling.check.decide.missing_evidence import (
     interruption,
     judge_missing_evidence,
 )
-from emucoll.harness.scaling.check.decide.sampled_runs import judge_largest_size, name_slow_exchange
+from emucoll.harness.scaling.check.decide.sampled_runs import judge_largest_size
 from emucoll.harness.scaling.check.decide.stopped_scripts import judge_stopped
 from emucoll.harness.scaling.check.evidence import CheckEvidence, Request
 
@@ -100,6 +100,5 @@ def _apply_rules(found: Findings) -> None:
     # 7. If nothing has failed, the check still passes only if no evidence is missing.
     if found.has_failed:
         name_slow_function(found)
-        name_slow_exchange(found)
     else:
         found.gates += judge_missing_evidence(found)

@@ -88,6 +88,10 @@ def _blamed_runs(base: ProfileResult, candidate: ProfileResult) -> Iterator[Size
     in_base = {run.n: run for run in (*base.other_runs, base.target_run) if run is not None}
     for run in filter(None, [*candidate.other_runs, candidate.target_run]):
         other = in_base.get(run.n)
+        larger = (in_base[n] for n in sorted(in_base) if n > run.n and in_base[n].cpu_s)
+        # A quick base leaves out sizes on its way. At the pace of a larger one, it needs this time.
+        if other is None and run.outcome == "too-slow" and (other := next(larger, None)):
+            other = replace(other, cpu_s=(other.cpu_s or 0.0) * run.n / other.n)
         if other is not None and other.outcome == "finished" and is_change_to_blame(run, other):
             yield run
 

@@ -140,7 +140,8 @@ class Findings:
         """Record one run of the target. `base_run` is None if the verdict did not need it."""
         if base_run is None:
             base_run = SizeRun(n=run.n, outcome="not-tried", reason="The verdict did not need it.")
-        self.is_base_too_slow |= base_run.outcome == "too-slow"
+        else:
+            self.is_base_too_slow |= base_run.outcome in ("too-slow", "not-tried")
         # A run that only the base has finished says most.
         is_worse = run.outcome != "finished" and base_run.outcome == "finished"
         if self.target_run is None or self.target_run.is_complete or is_worse:

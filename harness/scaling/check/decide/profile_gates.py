@@ -216,11 +216,6 @@ def _judge_waiting(profiles: Profiles) -> GateResult:
     if worst and worst.resource != "cpu" and worst.phase not in unfitted_in_base:
         return _fail_without_figure(profiles, WAITING, base_s, bound_s, worst)
     result = _result(profiles, WAITING, base_s, candidate_s, bound_s)
-    return blame_waiting(result, profiles)
-
-
-def blame_waiting(result: GateResult, profiles: Profiles) -> GateResult:
-    """Return the gate on waiting with the line that these profiles blame, if it has failed."""
     rise_s = (result.candidate or 0.0) - (result.base or 0.0)
     is_due_to_exposed = 2 * _exposed_s(profiles) > rise_s
     return _with_largest_rise(result, profiles, _computation_s if is_due_to_exposed else _waiting_s)

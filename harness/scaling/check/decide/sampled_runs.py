@@ -19,16 +19,13 @@ from emucoll.harness.scaling.check.decide.endings import (
     passed_gate,
 )
 from emucoll.harness.scaling.check.decide.findings import (
-    LARGE_RUNS_DONE,
     SMALL_RUNS_DONE,
     TARGET_DONE,
     Findings,
 )
 from emucoll.harness.scaling.check.decide.gates import agrees_with_base
 from emucoll.harness.scaling.check.decide.profile_gates import (
-    WAITING,
     Profiles,
-    blame_waiting,
     judge_profiles,
     profile_arguments,
     why_unusable,
@@ -105,28 +102,6 @@ def judge_size(
     return results
 
 
-def name_slow_exchange(found: Findings) -> None:
-    """Give a failed gate on waiting the line of the user's AllGather that causes it.
-
-    A large AllGather is computed from its list of messages, so its lines have no samples. The full
-    profile that repeats the gate traces them. A check that passes does not pay for that.
-    """
-    without_samples = set()
-    for profiles in found.profiles:
-        run = profiles.candidate.target_run
-        if run is not None and run.allgather_at_once_s is not None:
-            without_samples.add((profiles.series, run.n))
-    for index, gate in enumerate(found.gates):
-        if (gate.metric, gate.verdict) != (WAITING, "fail"):
-            continue
-        if gate.of and gate.command and (gate.of, gate.nranks) in without_samples:
-            command = tuple(shlex.split(gate.command)[1:])
-            found.require(Request("looking for the line", (command,), BOTH_SIDES, LARGE_RUNS_DONE))
-            traced = Profiles(gate.of, *(found.profile(side, command) for side in BOTH_SIDES))
-            if why_unusable(traced) is None:
-                found.gates[index] = blame_waiting(gate, traced)
-
-
 def _judge(found: Findings, record: RunRecord, profiles: Profiles) -> list[GateResult]:
     if found.spec.profile == "computation":
         return judge_profiles(profiles, "computation")
@@ -198,7 +173,7 @@ def _note(found: Findings, record: RunRecord, profiles: Profiles, nranks: int | 
         _note_complete_size(found, record, candidate)
     if nranks == spec.target and run is not None:
         found.note_target(run, base.target_run, command)
-    elif nranks is not None and run is not None and run.outcome == "too-slow":
+    elif nranks is not None and run is not None and run.outcome in ("too-slow", "not-tried"):
         if has_finished(base):
             found.gaps.append(("unfinished-run", describe_unfinished(run)))
         else:

@@ -58,9 +58,7 @@ def _describe_missing_runs(found: Findings) -> Iterator[str]:
     if has_passed:
         base = _BASE_WITHOUT_TARGET.get(base_run.outcome, "does not finish it either")
         yield f"{describe_unfinished(run)} The base {base}. {advice}"
-    elif (
-        found.has_failed and run.outcome == "too-slow" and not any(map(is_broken_run, found.gates))
-    ):
+    elif found.has_failed and run.outcome != "failed" and not any(map(is_broken_run, found.gates)):
         yield f"{describe_unfinished(run)} {advice}"
 
 

@@ -12,18 +12,17 @@ from collections.abc import Callable
 from enum import Enum
 from functools import cache, partial
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias
 
 import emucoll
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.scaling.profile.source_lines import definition_of
-from emucoll.sim.causes.trail import Line
 from emucoll.source_files import IMPORT_HOOK_PREFIX, is_users_file
 
 MAX_CALLERS = 24
 """The most calling lines that are kept, so that a recursion cannot make a stack for each depth."""
-TURN = "take_turn"
-"""The name of the function that resumes a formation."""
+RESUMERS = frozenset({"_run_rank", "step", "_run_once", "_resume"})
+"""The functions of emucoll's that run a rank. What has called them is not that rank's code."""
 _COMPREHENSIONS = re.compile(r"(\.<locals>)?\.<(listcomp|setcomp|dictcomp|genexpr)>")
 _EMULATED_FILES = (
     os.path.dirname(emucoll.__file__) + os.sep,
@@ -31,6 +30,18 @@ _EMULATED_FILES = (
     threading.__file__,
     "<frozen importlib",
 )
+
+
+class Line(NamedTuple):
+    """A line of the user's code."""
+
+    file: str
+    number: int
+    function: str
+
+
+Stack: TypeAlias = tuple[Line, ...]
+"""Lines of the user's code, the outermost first."""
 
 
 class Owner(Enum):
@@ -95,11 +106,15 @@ def defining_line(function: Callable[..., Any]) -> Line:
     return Line(*(definition_of(function) or (name, 0)), name)
 
 
-def users_stack(frame: FrameType | None) -> tuple[Line, ...]:
-    """Return the rank's own lines on the stack that ends at `frame`, the outermost first."""
+def resumes_rank(code: CodeType) -> bool:
+    """Return whether a function lies between the code of a rank and whatever has resumed it."""
+    return code.co_name in RESUMERS and code.co_filename.startswith(_EMULATED_FILES[0])
+
+
+def users_stack(frame: FrameType | None) -> Stack:
+    """Return the rank's own lines on the stack that ends at `frame`."""
     lines: list[Line] = []
-    # Beyond a formation's turn lie the event loop, and whoever has called emucoll.
-    while frame is not None and frame.f_code.co_name != TURN and len(lines) <= MAX_CALLERS:
+    while frame is not None and not resumes_rank(frame.f_code) and len(lines) <= MAX_CALLERS:
         if owner_of(frame.f_code.co_filename) is Owner.USER:
             line = running_line(frame)
             if line not in lines:
@@ -108,23 +123,35 @@ def users_stack(frame: FrameType | None) -> tuple[Line, ...]:
     return tuple(reversed(lines))
 
 
-def enclosing_loop(line: Line) -> tuple[int, int] | None:
-    """Return the first and the last line of the innermost loop or comprehension around a line."""
-    spans = _loop_spans("".join(linecache.getlines(line.file)))
-    around = [(first, last) for first, last in spans if first <= line.number <= last]
-    return max(around, default=None)
+def loops_around(line: Line) -> list[ast.stmt | ast.expr]:
+    """Return the loops and the comprehensions that contain a line, the outermost first."""
+    loops = _find_loops("".join(linecache.getlines(line.file)))
+    return [loop for loop in loops if spans(loop, line)]
+
+
+def spans(node: ast.stmt | ast.expr, line: Line) -> bool:
+    """Return whether a part of a line's file contains that line."""
+    return node.lineno <= line.number <= (node.end_lineno or node.lineno)
+
+
+def waits_for_change(line: Line) -> bool:
+    """Return whether a line is directly in a `while` loop whose body assigns nothing that its
+    condition reads. Such a loop usually goes on until another rank or thread has done something.
+    """
+    loop = next(reversed(loops_around(line)), None)
+    if not isinstance(loop, ast.While):
+        return False
+    names = [node for part in loop.body for node in ast.walk(part) if isinstance(node, ast.Name)]
+    assigned = {name.id for name in names if isinstance(name.ctx, ast.Store)}
+    return all(getattr(node, "id", None) not in assigned for node in ast.walk(loop.test))
 
 
 @cache
-def _loop_spans(source: str) -> list[tuple[int, int]]:
+def _find_loops(source: str) -> list[ast.stmt | ast.expr]:
     try:
         tree = ast.parse(source)
     except (SyntaxError, ValueError):  # the file has changed since it was imported
         return []
     loops = ast.For | ast.AsyncFor | ast.While
     comprehensions = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
-    return [
-        (node.lineno, node.end_lineno or node.lineno)
-        for node in ast.walk(tree)
-        if isinstance(node, loops | comprehensions)
-    ]
+    return [node for node in ast.walk(tree) if isinstance(node, loops | comprehensions)]

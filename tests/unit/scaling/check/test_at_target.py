@@ -17,6 +17,8 @@ from emucoll.harness.scaling.profile.target_flame_graph import difference_svg
 from tests.unit.scaling.profile.small_profiles import profile_with_target, small_profile, source_at
 
 HEALTHY = "examples.find_neighbours:fixed"
+LARGE = 8192
+"""A size at which the hidden loop has many samples."""
 
 
 def profile_of(name: str, **sizes: int) -> ProfileResult:
@@ -30,16 +32,16 @@ def gates_of(base: str, candidate: str, **sizes: int) -> dict[str, GateResult]:
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("name", "metric"),
+    ("name", "size", "metric"),
     [
-        ("hidden_loop", COMPUTATION),
-        pytest.param("chain", WAITING, marks=pytest.mark.full),
-        pytest.param("polling", WAITING, marks=pytest.mark.full),
-        pytest.param("large_table", MEMORY, marks=pytest.mark.full),
+        ("hidden_loop", LARGE, COMPUTATION),
+        pytest.param("chain", 32, WAITING, marks=pytest.mark.full),
+        pytest.param("polling", 1024, WAITING, marks=pytest.mark.full),
+        pytest.param("large_table", 32, MEMORY, marks=pytest.mark.full),
     ],
 )
-def test_regression_fails_with_its_line(name: str, metric: str) -> None:
-    gate = gates_of(HEALTHY, name)[metric]
+def test_regression_fails_with_its_line(name: str, size: int, metric: str) -> None:
+    gate = gates_of(HEALTHY, name, max_size=size)[metric]
     assert gate.verdict == "fail"
     assert source_at(gate.location).endswith(f"# {name}")
     assert "98,304 ranks" in str(gate.note)
@@ -93,9 +95,7 @@ def test_what_only_the_large_runs_show_fails_with_its_line(
 
 @pytest.mark.full
 def test_a_candidate_that_cannot_finish_fails_if_the_base_can() -> None:
-    """The endless rank is stopped at a quarter of the budget. That has to be far more than the few
-    seconds that a run is expected to take.
-    """
+    """The endless rank has to be given far more time than a run is expected to take."""
     gate = gates_at_target("neighbour", "never_ends", candidate_budget_s=60)[FAILURES]
     assert gate.verdict == "fail" and source_at(gate.location).endswith("# never_ends")
 
@@ -108,7 +108,7 @@ def test_what_the_base_does_too_fails_nothing(name: str) -> None:
 
 @pytest.mark.ci
 def test_difference_shows_what_a_stack_took_in_the_base() -> None:
-    svg = difference_svg(profile_of(HEALTHY), profile_of("hidden_loop"))
+    svg = difference_svg(*(profile_of(name, max_size=LARGE) for name in (HEALTHY, "hidden_loop")))
     assert svg is not None
-    (tooltip,) = (line for line in svg.splitlines() if "<title>compute:" in line)
-    assert "0 s in the base" in tooltip
+    tooltips = [line for line in svg.splitlines() if "<title>compute:" in line]
+    assert tooltips and all("0 s in the base" in tooltip for tooltip in tooltips)

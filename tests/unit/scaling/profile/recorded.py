@@ -7,7 +7,6 @@ import lzma
 import re
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
@@ -15,93 +14,31 @@ from unittest.mock import patch
 import msgspec
 
 from emucoll.harness.cli.main import main
-from emucoll.harness.results.analysis.curves import Curve, Estimate, Order
 from emucoll.harness.scaling.profile.causes import run
-from emucoll.harness.scaling.profile.causes.decide.decision import decide
-from emucoll.harness.scaling.profile.causes.measure.line_times import Activity, LineTime, RunTimes
-from emucoll.harness.scaling.profile.causes.model.blame import Blame, Cause
-from emucoll.harness.scaling.profile.causes.model.breakdown import Breakdown, Impact
-from emucoll.sim.causes.trail import Cost, Line
+from emucoll.harness.scaling.profile.causes.decide.decision import Breakdown, decide
+from emucoll.harness.scaling.profile.causes.measure.observation import Observation
 
 FOLDER = Path(__file__).with_suffix("")
 _FOLDERS_OF_MACHINE = re.compile(r'"/(?:[\w.+-]+/)+')
-
-
-class _Projected(NamedTuple):
-    """An impact of the model, with its growth as a table."""
-
-    cause: Cause
-    cost: Cost
-    time: Estimate
-    order: Order
-    growth: dict[int, Estimate]
-    saturates: bool
-    saves_s: float | None
-
-
-class _Run(NamedTuple):
-    without_lines: RunTimes
-    lines: list[tuple[Activity, LineTime]]
-
-
-class _Recording(NamedTuple):
-    target: int
-    entry: Line
-    impacts: list[_Projected]
-    traced_size: int
-    traced: list[tuple[Cause, Cost, float]]
-    runs: list[_Run]
+_UNUSED = {"path": [], "made_calls": [], "executed_statements": [], "store_content": None}
 
 
 class Evidence(NamedTuple):
     """The arguments of `decide`."""
 
-    model: Breakdown
-    runs: list[RunTimes]
+    runs: Sequence[Observation]
     target: int
-    entry: Line
+    surprise: Observation | None
 
 
 def load(name: str) -> Evidence:
     text = lzma.decompress((FOLDER / f"{name}.json.xz").read_bytes())
-    recording = msgspec.json.decode(text, type=_Recording)
-    impacts = [
-        Impact(
-            cause,
-            Blame.of(cost, time.value),
-            time,
-            Curve(growth.__getitem__, order, None),  # type: ignore[arg-type]
-            saturates,
-            saves_s,
-        )
-        for cause, cost, time, order, growth, saturates, saves_s in recording.impacts
-    ]
-    traced = {cause: Blame.of(cost, seconds) for cause, cost, seconds in recording.traced}
-    total_s = sum(impact.seconds for impact in impacts)
-    model = Breakdown(impacts, total_s, blames={recording.traced_size: traced})
-    runs = [replace(times, lines=dict(lines)) for times, lines in recording.runs]
-    return Evidence(model, runs, recording.target, recording.entry)
+    return msgspec.json.decode(text, type=Evidence)
 
 
-def save(name: str, model: Breakdown, runs: Sequence[RunTimes], target: int, entry: Line) -> None:
-    sizes, traced_size = {target, *(times.n for times in runs)}, max(model.blames)
-    impacts = [
-        _Projected(
-            impact.cause,
-            impact.blame.main_cost,
-            impact.time,
-            impact.order,
-            {n: impact.growth.estimate(n) for n in sizes},
-            impact.saturates,
-            impact.saves_s,
-        )
-        for impact in model.impacts
-    ]
-    path = model.blames[traced_size]
-    traced = [(cause, blame.main_cost, blame.seconds) for cause, blame in path.items()]
-    recorded = [_Run(replace(times, lines={}), list(times.lines.items())) for times in runs]
-    recording = _Recording(target, entry, impacts, traced_size, traced, recorded)
-    text = msgspec.json.encode(recording, enc_hook=lambda number: number.item()).decode()
+def save(name: str, evidence: Evidence) -> None:
+    runs = [msgspec.structs.replace(each, **_UNUSED) for each in evidence.runs]
+    text = msgspec.json.encode(evidence._replace(runs=runs)).decode()
     text = _FOLDERS_OF_MACHINE.sub('"', text)
     (FOLDER / f"{name}.json.xz").write_bytes(lzma.compress(text.encode()))
 
@@ -109,9 +46,9 @@ def save(name: str, model: Breakdown, runs: Sequence[RunTimes], target: int, ent
 if __name__ == "__main__":
     case = sys.argv.pop(1)
 
-    def save_and_decide(*evidence: object) -> Breakdown:
-        save(case, *evidence[:4])  # type: ignore[arg-type]
-        return decide(*evidence)  # type: ignore[arg-type]
+    def save_and_decide(*arguments: object) -> Breakdown:
+        save(case, evidence := Evidence(*arguments))  # type: ignore[arg-type]
+        return decide(*evidence)
 
     with patch.object(run, "decide", save_and_decide):
         main()

@@ -1,28 +1,21 @@
 """Profiles whose sizes are fixed, so that their answers do not depend on this machine's speed."""
 
 from functools import cache
-from itertools import count
 from pathlib import Path
-from time import thread_time
-from unittest.mock import patch
 
-from emucoll.harness.scaling.profile.causes import run
-from emucoll.harness.scaling.profile.causes.measure import traced_run
-from emucoll.harness.scaling.profile.causes.measure.baseline import simulate_baseline
 from emucoll.harness.scaling.profile.causes.run import follow_causes
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from tests.given_clock.sitecustomize import TICK_S
 
-AMPLE_S = 300
+AMPLE_S = 150
 
 
 @cache
 def small_profile(target: int = 98_304, max_size: int = 32, **code: str) -> ProfileResult:
     """Return the profile of the code that a keyword names, from at most `max_size` ranks."""
-    limits = {"budget_s": 3600, "max_np": max_size, "chooses_sizes": True}
+    limits = {"budget_s": AMPLE_S, "max_np": max_size, "chooses_sizes": True}
     spec = ProfileSpec(n=(4, 8), target=target, **limits, **code)  # type: ignore[arg-type]
     result = ProfileResult(ok=False, spec=spec)
     conclude(
@@ -35,20 +28,10 @@ def small_profile(target: int = 98_304, max_size: int = 32, **code: str) -> Prof
 def profile_with_target(
     target: int, budget_s: float = AMPLE_S, **code: str
 ) -> tuple[ProfileResult, BaseException | None]:
-    """Return a profile that runs its target, and the failure that would give it an exit code. Its
-    small sizes end at 128 ranks, so that a small target can stand for one that they cannot reach.
-    With a tight budget they get the given clock, so that every machine expects the same of a run.
-    """
+    """Return a profile that runs its target, and the failure that would give it an exit code."""
     spec = ProfileSpec(n=(8, 16), target=target, budget_s=budget_s, chooses_sizes=True, **code)  # type: ignore[arg-type]
     result = ProfileResult(ok=False, spec=spec)
-    clock = count(0.0, TICK_S).__next__ if budget_s < AMPLE_S else thread_time
-    with (
-        patch.object(run, "simulate_baseline", lambda runs, _: simulate_baseline(runs, 128)),
-        patch.object(run, "add_larger_sizes", lambda *_: None),
-        patch.object(run, "thread_time", clock),
-        patch.object(traced_run, "thread_time", clock),
-    ):
-        costs = follow_causes(result, spec, find_cluster(spec.cluster, target), lambda *_: None)
+    costs = follow_causes(result, spec, find_cluster(spec.cluster, target), lambda *_: None)
     conclude(result, costs)
     return result, costs.failure
 

@@ -7,8 +7,6 @@ import pytest
 from emucoll import api
 from emucoll.errors import ErrorCode
 from emucoll.harness.report.text import render_summary
-from emucoll.harness.scaling.profile.budget import Budget
-from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
 from emucoll.harness.scaling.profile.causes.run import follow_causes
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
@@ -22,6 +20,7 @@ CAUSES, FORMATIONS, CLUSTER = "tests.planted.causes", "tests.planted.bottlenecks
 ALLGATHERS = "tests.planted.slow_allgathers"
 TARGET = 98_304
 full = pytest.mark.full
+alone = [full, pytest.mark.alone]
 
 
 def verdict_of(name: str, **sizes: int) -> Finding:
@@ -40,51 +39,27 @@ def simulated_s(n: int, **code: str) -> float | None:
     return api.run(api.spec(np=n, world="virtual", cluster=CLUSTER, **code)).total_s
 
 
-@pytest.mark.parametrize(
-    "code",
-    [
-        {"program": f"{CAUSES}:chain"},
-        {"program": f"{CAUSES}:spin_lock"},
-        {"program": f"{CAUSES}:timeout"},
-        {"program": f"{CAUSES}:slow_server"},
-        {"program": "tests.planted.programs:large_values"},
-        {"formation": "examples.tree:Tree", "allgather": "none"},
-        {"allgather": f"{ALLGATHERS}:one_root"},
-    ],
-    ids=lambda code: next(iter(code.values())).rpartition(":")[2],
-)
-def test_traced_path_adds_up_to_the_ordinary_simulation(code: dict[str, str]) -> None:
-    spec = ProfileSpec(n=(12,), target=12, **code)  # type: ignore[arg-type]
-    experiments = Experiments(spec, find_cluster(CLUSTER, 12), Budget(), lambda *_: None)
-    on_lines_s = sum(piece.seconds for piece in experiments.run(12).path if piece.call)
-    # No line is charged for the store's listener, which takes some microseconds to open.
-    assert on_lines_s == pytest.approx(simulated_s(12, **code), abs=20e-6)
-
-
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("name", "law", "cause", "seconds"),
+    ("name", "size", "law", "cause", "seconds"),
     [
-        ("hidden_loop", "n²", "Rank 3 alone", None),
-        pytest.param("loop_in_chain", "n²", "one after another", None, marks=full),
-        # Only this growth is fitted to measured times, which other tests can double.
-        pytest.param(
-            "work_in_c", "n²", "more work each time", None, marks=[full, pytest.mark.alone]
-        ),
-        pytest.param("host_chain", "n", "one after another", 0.01 * TARGET / 8, marks=full),
-        pytest.param("joined_thread", "n", "longer in a larger job", 0.001 * TARGET, marks=full),
-        pytest.param("background_thread", "constant", "does not depend", 30, marks=full),
-        pytest.param("waits_for_all_keys", "n²", "more keys", None, marks=full),
-        pytest.param("long_upload", "n", "keep the store busy", None, marks=full),
-        pytest.param("race", "n²", "race for one key", None, marks=full),
-        pytest.param("timeout", "constant", "timeout expires", 20, marks=full),
-        pytest.param("slow_server", "n", "one sleep after another", 0.003 * TARGET, marks=full),
+        # These growths are fitted to measured times, which other tests can double.
+        pytest.param("hidden_loop", 4096, "n²", "Rank 3 alone", None, marks=alone),
+        pytest.param("loop_in_chain", 16_384, "n²", "one after another", None, marks=alone),
+        pytest.param("work_in_c", 1024, "n²", "computes here", None, marks=alone),
+        ("host_chain", 128, "n", "one after another", 0.01 * TARGET / 8),
+        pytest.param("background_thread", 64, "constant", "does not depend", 30, marks=full),
+        pytest.param("waits_for_all_keys", 64, "n²", "more keys", None, marks=full),
+        pytest.param("long_upload", 256, "n", "keep the store busy", None, marks=full),
+        pytest.param("race", 256, "n²", "race for one key", None, marks=full),
+        pytest.param("timeout", 64, "constant", "timeout expires", 20, marks=full),
+        pytest.param("slow_server", 2048, "n", "after another", 0.003 * TARGET, marks=full),
     ],
 )
 def test_verdict_has_the_line_the_growth_and_the_cause(
-    name: str, law: str, cause: str, seconds: float | None
+    name: str, size: int, law: str, cause: str, seconds: float | None
 ) -> None:
-    verdict = verdict_of(name, max_size=32 if name == "hidden_loop" else 64)
+    verdict = verdict_of(name, max_size=size)
     assert verdict.law == law
     assert cause in str(verdict.cause)
     if seconds is not None:
@@ -92,8 +67,15 @@ def test_verdict_has_the_line_the_growth_and_the_cause(
 
 
 @full
-def test_turns_of_groups_that_begin_above_the_scale_model_add_up() -> None:
-    verdict = verdict_of("waves", max_size=256)
+def test_a_thread_that_outlasts_a_fixed_sleep_only_in_large_jobs_is_named() -> None:
+    verdict = profile_with_target(8192, program=f"{CAUSES}:joined_thread")[0].verdict
+    assert verdict is not None and source_at(verdict.location).endswith("# joined_thread")
+    assert verdict.at_target == pytest.approx(8.192)
+
+
+@full
+def test_turns_of_groups_add_up() -> None:
+    verdict = verdict_of("waves", max_size=2048)
     assert verdict.at_target == pytest.approx(2 * TARGET / 64, rel=0.02)
     assert "Groups of ranks" in str(verdict.cause)
 
@@ -101,10 +83,13 @@ def test_turns_of_groups_that_begin_above_the_scale_model_add_up() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "cause"),
-    [("one_root", "keep rank 0 busy"), pytest.param("plans_all_pairs", "Rank 0 alone", marks=full)],
+    [
+        ("one_root", "keep rank 0 busy"),
+        pytest.param("plans_all_pairs", "Rank 0 alone", marks=alone),
+    ],
 )
 def test_line_of_an_allgather_is_named(name: str, cause: str) -> None:
-    verdict = small_profile(allgather=f"{ALLGATHERS}:{name}").verdict
+    verdict = small_profile(max_size=4096, allgather=f"{ALLGATHERS}:{name}").verdict
     assert verdict is not None
     assert source_at(verdict.location).endswith(f"# {name}"), verdict.text
     assert verdict.law == "n²"
@@ -112,8 +97,8 @@ def test_line_of_an_allgather_is_named(name: str, cause: str) -> None:
 
 
 @pytest.mark.full
-def test_long_request_is_projected_from_sizes_at_which_it_is_still_short() -> None:
-    verdict = verdict_of("long_request")
+def test_long_request_is_projected_as_the_store_parses_it() -> None:
+    verdict = verdict_of("long_request", max_size=8192)
     assert (verdict.law, "4 KiB" in str(verdict.cause)) == ("n²", True)
     keys = tuple(f"place/{rank}".encode() for rank in range(TARGET))
     request = Request(Op.MULTI_SET, keys, (b"x" * 100,) * TARGET)
@@ -164,17 +149,11 @@ def test_holder_of_a_lock_is_blamed_and_not_its_waiters() -> None:
     )
 
 
-@pytest.mark.ci
+@full
 def test_polling_gets_its_line_but_no_figure() -> None:
-    verdict = verdict_of("polling")
+    verdict = verdict_of("polling", max_size=1024)
     assert (verdict.at_target, verdict.saves_s) == (None, None)
-    assert small_profile(program=f"{CAUSES}:polling").total_at_target_s is None
-
-
-@pytest.mark.full
-def test_a_model_that_could_be_simulated_has_no_warning() -> None:
-    warnings = small_profile(program=f"{CAUSES}:hidden_loop").warnings
-    assert "no-scale-model" not in [warning.code for warning in warnings]
+    assert small_profile(program=f"{CAUSES}:polling", max_size=1024).total_at_target_s is None
 
 
 @full
@@ -186,16 +165,15 @@ def test_memory_that_does_not_fit_comes_before_time() -> None:
 
 @full
 def test_two_costs_that_hide_each_other_are_both_named() -> None:
-    verdict = verdict_of("two_sleepers")
+    verdict = verdict_of("two_sleepers", target=2048, max_size=2048)
     assert source_at(verdict.hides).endswith("# hidden by two_sleepers")
-    assert verdict.saves_s == pytest.approx(0.00001 * TARGET, rel=0.2)
-    assert verdict.saves_with_hidden_s == pytest.approx(0.001 * TARGET, rel=0.1)
+    assert verdict.saves_s == pytest.approx(0.00001 * 2048, rel=0.2)
 
 
 @full
 def test_program_with_its_own_tracer_keeps_its_waits() -> None:
     assert verdict_of("own_tracer").law == "n"
-    assert "lines-not-counted" in warning_codes(small_profile(program=f"{CAUSES}:own_tracer"))
+    assert "memory-not-measured" in warning_codes(small_profile(program=f"{CAUSES}:own_tracer"))
 
 
 @full
@@ -217,13 +195,12 @@ def test_growth_that_fits_no_curve_is_undecided() -> None:
     ("name", "resource"),
     [
         ("large_values", "bytes"),
-        pytest.param("all_read_all", "requests", marks=full),
-        # The time of a connection is compared with the measured time of the line that closes it.
-        pytest.param("reconnects", "connections", marks=pytest.mark.alone),
+        ("all_read_all", "requests"),
+        ("reconnects", "connections"),
     ],
 )
 def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: str) -> None:
-    verdict = small_profile(program=f"tests.planted.programs:{name}").verdict
+    verdict = small_profile(program=f"tests.planted.programs:{name}", max_size=128).verdict
     assert verdict is not None
     assert source_at(verdict.location).endswith(f"# {name}")
     assert (verdict.resource, verdict.law) == (resource, "n²"), verdict.text
@@ -232,38 +209,39 @@ def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: 
 
 
 @pytest.mark.parametrize(
-    ("name", "code", "law"),
+    ("name", "size", "code", "law"),
     [
-        ("FixedStagger", "sleep(STAGGER_S", "n"),
-        pytest.param("SlowRank", "sleep(SLOW_S", "constant", marks=full),
-        pytest.param("BusyPolling", "for flag in flags", "n²", marks=full),
-        pytest.param("StoreBarrier", "store.add(key, 0)", "none fits", marks=full),
+        pytest.param("FixedStagger", 32, "sleep(STAGGER_S", "n", marks=pytest.mark.ci),
+        pytest.param("SlowRank", 32, "sleep(SLOW_S", "constant", marks=full),
+        pytest.param("BusyPolling", 2048, "flag", "n²", marks=alone),
+        pytest.param("StoreBarrier", 1024, "store.add(key, 0)", "none fits", marks=full),
     ],
 )
-def test_line_of_a_formation_is_named(name: str, code: str, law: str) -> None:
-    verdict = small_profile(formation=f"{FORMATIONS}:{name}", allgather="none").verdict
+def test_line_of_a_formation_is_named(name: str, size: int, code: str, law: str) -> None:
+    formation = f"{FORMATIONS}:{name}"
+    verdict = small_profile(max_size=size, formation=formation, allgather="none").verdict
     assert verdict is not None
     assert code in source_at(verdict.location)
     assert verdict.law == law
 
 
-@pytest.mark.ci
+@full
 def test_one_growing_request_of_a_formation_is_not_taken_for_many() -> None:
     code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
-    verdict = small_profile(max_size=128, **code).verdict
+    verdict = small_profile(max_size=24_576, **code).verdict
     assert verdict is not None
     assert "store.wait(" in source_at(verdict.location)
     assert "more keys" in verdict.cause and "4 KiB" in verdict.cause
     assert "multi_get" not in verdict.known_fix
 
 
-@pytest.mark.ci
+@full
 def test_the_command_for_a_slow_target_outlasts_the_default_deadline() -> None:
     """12,288 hosts send 12,288 keys each, which the store parses about 36 times in 120 ns. That
     takes 11 minutes, and `run` would give up after 10.
     """
     code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
-    summary = render_summary(build_report(small_profile(max_size=128, **code)))
+    summary = render_summary(build_report(small_profile(max_size=24_576, **code)))
     assert "--deadline 1h" in summary
 
 

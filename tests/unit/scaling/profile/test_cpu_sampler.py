@@ -10,8 +10,9 @@ from types import FrameType
 
 import pytest
 
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import Stack
+from emucoll.harness.scaling.profile.causes.measure.sampled.line_timer import LineTimer
 from emucoll.harness.scaling.profile.causes.measure.sampled.samplers import CpuSampler
+from emucoll.harness.scaling.profile.causes.users_lines import Stack
 
 BEFORE_A_CALL = """\
 async def rank(number, items, repeats):
@@ -96,3 +97,14 @@ def test_the_slow_lines_get_the_samples_wherever_these_land(
     file.write_text(source)
     slow = {number for number, line in enumerate(source.splitlines(), 1) if line.endswith("slow")}
     assert lines_with_samples(file, ranks, items, repeats) == slow
+
+
+def test_the_timing_of_lines_ends_within_a_generator_expression() -> None:
+    """Its items are calls, which would otherwise all be traced, and take 30 times as long."""
+    frame, previous = sys._getframe(), sys.gettrace()
+    LineTimer(frame.f_code, frame.f_lineno).start(frame, other_sampled=())
+    try:
+        is_traced = [*(sys.gettrace() is not None for _ in range(10_000))]
+    finally:
+        sys.settrace(previous)
+    assert is_traced[0] and not is_traced[-1]

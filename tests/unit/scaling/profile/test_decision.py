@@ -1,236 +1,147 @@
 """Which evidence decides a line's time: first on runs that the test gives, then on real ones."""
 
 import tomllib
-from dataclasses import replace
+from collections.abc import Callable, Iterable
 
 import pytest
+from msgspec.structs import replace
 
-from emucoll.harness.results.analysis.curves import LINEAR, ONE, QUADRATIC, Estimate, Order, term
-from emucoll.harness.scaling.profile.causes.decide.decision import decide
-from emucoll.harness.scaling.profile.causes.measure.baseline import simulate_baseline
-from emucoll.harness.scaling.profile.causes.measure.computation import Computation
-from emucoll.harness.scaling.profile.causes.measure.line_times import (
-    Activity,
-    LineTime,
-    RunTimes,
-    SmallJobs,
-)
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
-    BusiestRank,
-    Ending,
-    Observation,
-    TimeOfStack,
-)
-from emucoll.harness.scaling.profile.causes.model.blame import Blame, cause_of
-from emucoll.harness.scaling.profile.causes.model.breakdown import Breakdown, Impact
-from emucoll.sim.causes.trail import Call, Cost, Line, Site
+from emucoll.harness.results.analysis.curves import LINEAR, ONE, QUADRATIC, Estimate
+from emucoll.harness.scaling.profile.causes.decide.decision import Breakdown, Impact, decide
+from emucoll.harness.scaling.profile.causes.measure.calls import COMPUTE, Site
+from emucoll.harness.scaling.profile.causes.measure.observation import BusiestRank, Observation
+from emucoll.harness.scaling.profile.causes.measure.path_times import Cause, CauseTime, Part
+from emucoll.harness.scaling.profile.causes.users_lines import Line
 from tests.unit.scaling.profile import recorded
-from tests.unit.scaling.profile.test_rules import experiments_of
 
 TARGET = 98_304
-ENTRY, KNOWN, NEW = (Line("mine.py", number, "main") for number in (1, 5, 9))
-STAGGER_S = TARGET / 1000
+SIZES = (384, 768, 1536, 3072, 6144)
+WAITS, COMPUTES = Line("mine.py", 5, "main"), Line("mine.py", 9, "main")
 
 
-def model_of(cost: Cost, time: Estimate, order: Order = LINEAR) -> Breakdown:
-    growth = term(time.value / order.at(TARGET), order)
-    impact = Impact(cause_of(cost), Blame.of(cost, 1.0), time, growth, saves_s=time.value)
-    return Breakdown([impact], time.value, blames={64: {}})
+def run_with(n: int, wait_s: float = 0.0, rank_s: float = 0.0, serial: int = 1) -> Observation:
+    """Each rank computes for `rank_s`, and `serial` of them do so one after another."""
+    causes, busiest = [], []
+    if wait_s:
+        waiting = Cause(Site(WAITS, "get"), "traffic")
+        causes.append(CauseTime(waiting, [Part((), "store-cpu", wait_s)]))
+    if rank_s:
+        computing = Cause(Site(COMPUTES, COMPUTE), "computation")
+        causes.append(CauseTime(computing, [Part((), "computation", serial * rank_s)], serial))
+        busiest.append(BusiestRank((COMPUTES,), 0, rank_s, False, n * rank_s, n))
+    reached_s = wait_s + serial * rank_s
+    return Observation(
+        n=n, ending="finished", reached_s=reached_s, causes=causes, busiest_ranks=busiest
+    )
 
 
-STAGGER = model_of(Cost("sleep", Site(KNOWN, "sleep")), Estimate(90.0, STAGGER_S, 108.0))
-"""Rank r sleeps for r milliseconds."""
+def timing(n: int, rank_s: float, is_complete: bool = True) -> Observation:
+    computed = BusiestRank((COMPUTES,), 0, rank_s, False, 3 * rank_s, 3, is_complete=is_complete)
+    return Observation(n=n, ending="finished", kind="timing", busiest_ranks=[computed])
 
 
-def run_with(
-    waits_s: dict[Line, float], n: int = TARGET, computing_s: dict[Line, float] | None = None
-) -> RunTimes:
-    lines = {
-        Activity(line, False): LineTime(
-            stack=(line,), seconds=seconds, operation="sleep", is_new=line == NEW
-        )
-        for line, seconds in waits_s.items()
+def waiting(seconds: Callable[[int], float], sizes: Iterable[int] = SIZES) -> list[Observation]:
+    return [run_with(n, wait_s=seconds(n)) for n in sizes]
+
+
+def longest(decided: Breakdown) -> Impact:
+    return max(decided.impacts, key=lambda impact: impact.time.value)
+
+
+def test_a_finished_target_answers_by_itself() -> None:
+    decided = decide([*waiting(lambda n: n / 1000), run_with(TARGET, 2.0, 40.0)], TARGET)
+    assert decided.total == Estimate.exactly(42.0)
+    assert {each.cause.site.line: each.time.value for each in decided.impacts} == {
+        WAITS: 2.0,
+        COMPUTES: 40.0,
     }
-    for line, seconds in (computing_s or {}).items():
-        lines[Activity(line, True)] = LineTime(stack=(line,), seconds=seconds, rank_s=seconds)
-    total_s = sum(time.seconds for time in lines.values())
-    return RunTimes(n=n, is_finished=True, total_s=total_s, lines=lines)
 
 
-def longest(breakdown: Breakdown) -> Impact:
-    return max(breakdown.impacts, key=lambda impact: impact.seconds)
-
-
-@pytest.mark.parametrize(
-    ("factor", "keeps_growth", "is_unforeseen"),
-    [(1.1, True, False), (0.1, False, False), (10, False, True)],
-)
-def test_a_finished_run_replaces_the_projected_time(
-    factor: float, keeps_growth: bool, is_unforeseen: bool
-) -> None:
-    decided = decide(STAGGER, [run_with({KNOWN: factor * STAGGER_S})], TARGET, ENTRY)
-    assert sum(impact.seconds for impact in decided.impacts) == pytest.approx(factor * STAGGER_S)
-    top = longest(decided)
-    assert (top.line, top.is_unforeseen) == (KNOWN, is_unforeseen)
-    assert (top.growth.failure is None) == keeps_growth == decided.is_confirmed
-    assert longest(STAGGER).seconds == STAGGER_S  # the evidence is unchanged
-
-
-def test_a_new_line_does_not_refute_the_projection_of_the_others() -> None:
-    decided = decide(STAGGER, [run_with({KNOWN: STAGGER_S, NEW: 500.0})], TARGET, ENTRY)
-    assert (longest(decided).line, longest(decided).seconds) == (NEW, 500.0)
-    assert decided.is_confirmed
-
-
-@pytest.mark.parametrize(("total", "is_confirmed"), [(1.0, True), (0.5, False)])
-def test_computation_during_a_wait_does_not_refute_its_projection(
-    total: float, is_confirmed: bool
-) -> None:
-    """A fifth of the samples go to ranks that compute, although the job takes no longer for it."""
-    total_s = total * STAGGER_S
-    run = run_with({KNOWN: 0.8 * total_s}, computing_s={NEW: 0.2 * total_s})
-    decided = decide(STAGGER, [run], TARGET, ENTRY)
-    assert decided.is_confirmed == is_confirmed
-    assert sum(impact.seconds for impact in decided.impacts) == pytest.approx(total_s)
-
-
-@pytest.mark.parametrize(("reached_s", "refutes"), [(STAGGER_S, False), (3 * STAGGER_S, True)])
-def test_a_stopped_run_refutes_a_projection_that_it_has_outlasted(
-    reached_s: float, refutes: bool
-) -> None:
-    run = replace(run_with({NEW: reached_s}), is_finished=False)
-    first = decide(STAGGER, [run], TARGET, ENTRY).impacts[0]
-    assert (first.seconds, first.is_lower_bound) == (reached_s, refutes)
-
-
-@pytest.mark.parametrize("group", [72, TARGET])
-def test_the_largest_runs_overrule_a_model_only_if_they_contradict_it(group: int) -> None:
+@pytest.mark.parametrize("group", [72, 512, TARGET])
+def test_a_line_is_fitted_over_the_largest_runs(group: int) -> None:
     """Each rank asks the store for each member of its group, at 1 µs for a request."""
-    all_pairs_s = TARGET**2 * 1e-6
-    model = model_of(Cost("latency", Site(KNOWN, "get")), Estimate.exactly(all_pairs_s), QUADRATIC)
-    runs = [run_with({KNOWN: n * min(n, group) * 1e-6}, n) for n in (128, 256, 512, 1024)]
-    top = longest(decide(model, runs, TARGET, ENTRY))
-    assert top.seconds == pytest.approx(TARGET * group * 1e-6, rel=0.05)
-    assert top.is_refuted == (group == 72) == (top.order == LINEAR)
+    top = longest(decide(waiting(lambda n: n * min(n, group) * 1e-6), TARGET))
+    assert top.time.value == pytest.approx(TARGET * group * 1e-6, rel=0.05)
+    assert top.order == (QUADRATIC if group == TARGET else LINEAR)
+    assert not top.growth.alternatives
 
 
-def test_a_line_that_has_slowed_keeps_a_figure_and_refutes_no_other() -> None:
-    """The stagger ends with a group of 1,024. The samples give a part of it to the next call, whose
-    load the model has hidden behind the stagger.
-    """
-    [store] = model_of(Cost("store-cpu", Site(ENTRY, "add")), Estimate(2.0, 2.3, 2.5)).impacts
-    hidden = replace(store, time=Estimate.exactly(0.1))
-    model = replace(STAGGER, impacts=[*STAGGER.impacts, hidden])
-    runs = [run_with({KNOWN: 0.8, ENTRY: 0.3}, n) for n in (2048, 4096)]
-    of_store, stagger = decide(model, runs, TARGET, ENTRY).impacts
-    assert (of_store.seconds, stagger.seconds) == pytest.approx((2.3, 0.8))
-    assert stagger.time.is_supported and stagger.time.high == pytest.approx(STAGGER_S)
+def test_a_partly_filled_last_group_does_not_make_a_linear_line_quadratic() -> None:
+    def seconds(n: int) -> float:
+        whole_groups, rest = divmod(n, 280)
+        return (whole_groups * 280**2 + rest**2) * 1e-5
+
+    top = longest(decide(waiting(seconds, SIZES[:-1]), TARGET))
+    assert top.order == LINEAR and top.time.low < seconds(TARGET) < top.time.high
 
 
-def test_the_largest_runs_give_a_figure_where_the_model_has_only_a_guess() -> None:
-    model = model_of(Cost("sleep", Site(KNOWN, "sleep")), Estimate(1.0, 20.0, 400.0, False), ONE)
-    runs = [run_with({KNOWN: 20.0}, n) for n in (1024, 2048, 4096)]
-    time = longest(decide(model, runs, TARGET, ENTRY)).time
-    assert time.is_supported and time.value == pytest.approx(20, rel=0.05)
+def test_a_stagger_that_ends_with_its_group_is_constant() -> None:
+    top = longest(decide(waiting(lambda n: min(n, 1024) / 1000), TARGET))
+    assert (top.order, top.time.value) == (ONE, pytest.approx(1.024))
 
 
-def test_the_largest_runs_overrule_a_computation_that_was_timed_too_high() -> None:
-    """A generator is nine times as slow while its lines are counted."""
-    cost = Cost("computation", Site(KNOWN, "compute"))
-    model = model_of(cost, Estimate(162.0, 330.0, 678.0), QUADRATIC)
-    runs = [run_with({}, n, {KNOWN: 37 * (n / TARGET) ** 2}) for n in (8192, 16384, 32768)]
-    assert longest(decide(model, runs, TARGET, ENTRY)).seconds == pytest.approx(37, rel=0.2)
+def test_the_timing_of_the_target_wins_over_a_fit_and_the_total_is_the_sum() -> None:
+    runs = [run_with(n, n / 10_000, n / 10_000) for n in SIZES]
+    decided = decide([*runs, timing(TARGET, 100.0)], TARGET)
+    assert longest(decided).time.value == 100.0
+    assert decided.total.is_supported and decided.total.value == pytest.approx(100 + 9.8304)
+
+
+def test_an_incomplete_timing_is_only_a_lower_bound() -> None:
+    runs = [run_with(n, rank_s=n / 10_000) for n in SIZES]
+    decided = decide([*runs, timing(TARGET, 100.0, is_complete=False)], TARGET)
+    assert not decided.total.is_supported and decided.least_total_s == 100.0
+
+
+def test_ranks_that_compute_one_after_another_add_up() -> None:
+    runs = [run_with(n, rank_s=n * 1e-6, serial=n) for n in SIZES]
+    top = longest(decide([*runs, timing(TARGET, TARGET * 1e-6)], TARGET))
+    assert top.time.value == pytest.approx(TARGET**2 * 1e-6, rel=0.1)
 
 
 def test_the_range_of_a_fit_widens_with_its_distance() -> None:
     spreads = []
     for largest in (1024, 32768):
-        runs = [run_with({NEW: n / 100}, n) for n in (largest // 4, largest // 2, largest)]
-        time = longest(decide(STAGGER, runs, TARGET, ENTRY)).time
+        runs = [run_with(n, rank_s=n / 100) for n in (largest // 4, largest // 2, largest)]
+        time = longest(decide(runs, TARGET)).time
         assert time.low < TARGET / 100 < time.high
         spreads.append(time.high / time.low)
     assert spreads[0] > spreads[1]
 
 
-@pytest.mark.parametrize("largest", [64, 4096])
-def test_the_range_of_a_model_covers_groups_that_are_larger_than_all_runs(largest: int) -> None:
-    """Each rank asks the store for each member of its group, which has `largest` ranks."""
-    all_pairs = Estimate.exactly(TARGET**2 * 1e-6)
-    model = model_of(Cost("store-cpu", Site(KNOWN, "get")), all_pairs, QUADRATIC)
-    runs = [run_with({KNOWN: largest**2 * 1e-6}, largest)]
-    time = longest(decide(model, runs, TARGET, ENTRY)).time
-    assert time.low == pytest.approx(TARGET * largest * 1e-6) and time.value == all_pairs.value
-
-
-def test_the_range_covers_turns_of_groups_that_no_run_has_had() -> None:
-    """With 2,048 ranks, the only group of 4,096 has waited for no other."""
-    model = model_of(Cost("sleep", Site(KNOWN, "sleep")), Estimate(5.5, 6.0, 6.6), ONE)
-    runs = [run_with({KNOWN: 6.0}, 2048)]
-    usual, warned = (longest(decide(model, runs, TARGET, ENTRY, flag)) for flag in (False, True))
-    assert usual.time.high < 6.0 * TARGET / 4096 < warned.time.high
-
-
-def test_the_store_has_to_serve_every_rank_whatever_the_groups_are() -> None:
-    model = model_of(Cost("store-cpu", Site(KNOWN, "get")), Estimate(4.0, 4.5, 5.0))
-    assert longest(decide(model, [], TARGET, ENTRY)).time.low == 4.0
-
-
-def test_ranks_that_compute_while_others_wait_do_not_refute_the_model() -> None:
-    run = run_with({KNOWN: 2.0}, n=4096)
-    sampled = LineTime(stack=(NEW,), seconds=2.1, rank_s=0.004)
-    run = replace(run, total_s=4.1, lines={**run.lines, Activity(NEW, True): sampled})
-    [impact] = decide(STAGGER, [run], TARGET, ENTRY).impacts
-    assert (impact.line, impact.seconds, impact.is_refuted) == (KNOWN, STAGGER_S, False)
-
-
-def test_a_smaller_run_gives_the_growth_of_a_line_that_the_model_lacks() -> None:
-    sizes = TARGET // 16, TARGET
-    runs = [run_with({KNOWN: n / 1000}, n, {NEW: 500 * (n / TARGET) ** 2}) for n in sizes]
-    top = longest(decide(STAGGER, runs, TARGET, ENTRY))
-    assert (top.line, top.time, top.order) == (NEW, Estimate.exactly(500), QUADRATIC)
-
-
-def test_two_runs_give_only_a_lower_bound() -> None:
-    runs = [run_with({NEW: n / 2}, n) for n in (512, 1024)]
-    top = longest(decide(STAGGER, runs, TARGET, ENTRY))
-    assert (top.at_least_s, top.is_lower_bound, top.time.is_supported) == (512, True, False)
-
-
-def bounded(seen_s: float) -> Impact:
-    """Return a line that is projected to take 2 s, once a rank has taken `seen_s`."""
-    model = model_of(Cost("computation", Site(KNOWN, "compute")), Estimate(1.0, 2.0, 4.0), ONE)
-    lines = {Activity(KNOWN, True): LineTime(stack=(KNOWN,), rank_s=seen_s)}
-    run = RunTimes(n=TARGET, is_finished=False, total_s=0.0, lines=lines)
-    [impact] = decide(model, [run], TARGET, ENTRY).impacts
-    return impact
-
-
 @pytest.mark.parametrize(
-    ("seen_s", "time"), [(0.5, (1, 2, 4)), (1.5, (1.5, 2, 4)), (3.0, (3, 3, 4))]
+    "seconds", [{512: 256.0, 1024: 512.0}, {256: 400.0, 512: 3.0, 1024: 512.0}], ids=str
 )
-def test_a_range_begins_at_what_a_rank_has_taken(seen_s: float, time: tuple[float, ...]) -> None:
-    assert bounded(seen_s).time == (*time, True)
+def test_too_few_or_erratic_runs_give_only_a_lower_bound(seconds: dict[int, float]) -> None:
+    decided = decide(waiting(seconds.__getitem__, seconds), TARGET)
+    assert not decided.total.is_supported and decided.least_total_s == 512
 
 
-def test_a_range_that_a_rank_has_exceeded_is_dropped() -> None:
-    stopped = bounded(40.0)
-    assert stopped.is_lower_bound and stopped.at_least_s == 40 and not stopped.time.is_supported
+def test_many_pollers_leave_the_total_open() -> None:
+    runs = waiting(lambda n: n / 1000)
+    polled = [replace(run, causes=[run.causes[0]._replace(is_polling=True)]) for run in runs]
+    assert decide(runs, TARGET).total.is_supported
+    assert not decide(polled, TARGET).total.is_supported
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("ending", ["finished", "stopped"])
-def test_the_line_of_a_loop_that_is_slow_only_at_the_target_is_named(ending: Ending) -> None:
-    """Small jobs know the loop by its head. `out += entry` takes the time in a large one."""
-    head, body = Line("mine.py", 3, "main"), Line("mine.py", 4, "main")
-    counts, each_s = (dict.fromkeys((head, body), c) for c in (term(1.0, LINEAR), term(1e-7)))
-    loop = Computation(Call(Site(head, "compute"), 0), counts, each_s, False, {}, TARGET)
-    small_jobs = SmallJobs(simulate_baseline(experiments_of("neighbour", 3600), 16), [loop])
-    times = [TimeOfStack((head,), True, 0.004), TimeOfStack((body,), True, 54.0)]
-    # The only sample of the head happens to be that of one rank.
-    busiest = [BusiestRank((head,), 1149, 0.004, is_alone=True)]
-    run = Observation(n=TARGET, ending=ending, times=times, reached_s=54.004, busiest_ranks=busiest)
-    top = longest(decide(Breakdown([], 0.0), [small_jobs.read(run)], TARGET, ENTRY))
-    assert (top.line, top.only_rank) == (body, None)
+def test_a_line_that_has_stopped_a_run_leaves_the_total_open() -> None:
+    endless = BusiestRank((COMPUTES,), 0, 30.0, True, 30.0)
+    stopped = Observation(
+        n=12_288, ending="stopped", busy=(COMPUTES,), busiest_ranks=[endless], last_attempt_s=31.0
+    )
+    decided = decide([*waiting(lambda n: n / 1000), stopped], TARGET, surprise=stopped)
+    [culprit] = [impact for impact in decided.impacts if impact.has_stopped_run]
+    assert (culprit.cause.site.line, culprit.least_s) == (COMPUTES, 30.0)
+    assert not (culprit.time.is_supported or decided.total.is_supported)
+
+
+@pytest.mark.parametrize(("power", "may_never_end"), [(2, False), (1, True)])
+def test_only_polls_that_have_grown_fast_explain_a_stop(power: int, may_never_end: bool) -> None:
+    runs = waiting(lambda n: (n / 1000) ** power)
+    polled = [replace(run, causes=[run.causes[0]._replace(is_polling=True)]) for run in runs]
+    stopped = replace(run_with(12_288, 200.0), ending="stopped", busy=(WAITS,))
+    [impact] = decide([*polled, stopped], TARGET, surprise=stopped).impacts
+    assert impact.has_stopped_run and impact.may_never_end == may_never_end
 
 
 ANSWERS = tomllib.loads((recorded.FOLDER / "answers.toml").read_text())
@@ -241,7 +152,9 @@ RECORDED = sorted(file.name.partition(".")[0] for file in recorded.FOLDER.glob("
 def test_a_real_profile_gets_its_line_and_its_total(name: str) -> None:
     decided, truth = decide(*recorded.load(name)), ANSWERS[name]
     # Only a line that has stopped a run comes before the one that takes longest.
-    top = max(decided.impacts, key=lambda impact: (impact.is_lower_bound, impact.seconds))
-    assert f"{top.line.file}:{top.line.number}" in truth["lines"]
+    top = max(decided.impacts, key=lambda impact: (impact.has_stopped_run, impact.time.value))
+    line = top.cause.site.line
+    assert f"{line.file}:{line.number}" in truth["lines"]
     if "total_s" in truth:
-        assert truth["total_s"] / 2 < decided.total_s < truth["total_s"] * 2
+        assert decided.total.is_supported
+        assert truth["total_s"] / 2 < decided.total.value < truth["total_s"] * 2

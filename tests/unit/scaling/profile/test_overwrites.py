@@ -21,9 +21,9 @@ from emucoll.harness.scaling.profile.causes.measure.key_writes import (
     SmallJobLog,
 )
 from emucoll.harness.scaling.profile.causes.measure.overwrites import KeyJudge
+from emucoll.harness.scaling.profile.causes.users_lines import Line
 from emucoll.harness.spec.program import ProgramWorkload
 from emucoll.harness.spec.run import Spec
-from emucoll.sim.causes.trail import Line
 
 Judge: TypeAlias = Callable[[str], tuple[RunError | None, list[str]]]
 _NUMBERS = count()

@@ -10,11 +10,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from emucoll.harness.scaling.profile.causes.measure.sampled import skipping
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
+from emucoll.harness.scaling.profile.causes.measure.observation import (
     Observation,
     SkippedStatement,
 )
+from emucoll.harness.scaling.profile.causes.measure.sampled import skipping
 from emucoll.harness.scaling.profile.causes.measure.sampled.process import SampledRun
 from emucoll.harness.scaling.profile.causes.measure.sampled.skipping import Skipper
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
@@ -57,9 +57,10 @@ def test_the_job_takes_as_long_as_if_all_ranks_had_computed(
     assert run.is_finished and run.skipping_ranks and len(run.timed_ranks) < 13
     assert TARGET - 1 in run.timed_ranks or name == "pods_in_a_chain"  # it does not compute there
     assert computing_s < run.reached_s < 1.2 * computing_s + 1.0  # the messages take 0.2 to 0.8 s
-    longest = max(run.times, key=lambda time: time.seconds)
-    assert longest.is_computation and longest.seconds == pytest.approx(computing_s, rel=0.25)
-    assert source_at(location_of(longest.stack[0])).endswith(f"# {name}")
+    longest = run.causes[0]
+    assert longest.kind == "computation" and longest.seconds == pytest.approx(computing_s, rel=0.25)
+    outermost, *_ = *longest.callers, longest.cause.site.line
+    assert source_at(location_of(outermost)).endswith(f"# {name}")
 
 
 @pytest.mark.ci

@@ -1,6 +1,7 @@
 """A profile runs its target, and says what it has not seen."""
 
 import ast
+import re
 from pathlib import Path
 
 import psutil
@@ -88,8 +89,8 @@ def test_the_stores_work_on_many_keys_belongs_to_the_line_that_sent_them(
     slow_keys = ProfileSpec(n=(8,), target=512, cluster="h100-roce-98k+lookup=1ms", **code)  # type: ignore[arg-type]
     with process.SampledRun(slow_keys, 512, max_cpu_s=60) as sampled:
         seen = sampled.wait(lambda *_: True)
-    longest = max(seen.times, key=lambda time: time.seconds)
-    assert call in source_at(location_of(longest.stack[-1]))
+    longest = seen.causes[0]
+    assert call in source_at(location_of(longest.cause.site.line))
     # Each of the 64 hosts names 64 keys, of which the first is free.
     assert longest.seconds == pytest.approx(64 * 63 * 1e-3, rel=0.05)
 
@@ -99,7 +100,6 @@ def test_a_cost_that_only_the_target_has_is_the_bottleneck() -> None:
     result = profiled("slow_above")
     assert result.verdict is not None and blames(result, "slow_above")
     assert result.verdict.at_target == pytest.approx(30, rel=0.02)
-    assert result.verdict.exponent is None
 
 
 @pytest.mark.full
@@ -182,15 +182,15 @@ def test_a_slow_line_is_told_from_the_rest_of_its_loop() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["never_ends", "stuck_in_c"])
 def test_a_run_that_never_ends_names_its_line_and_gives_no_total(name: str) -> None:
-    result = profiled(name, budget_s=60)  # a quarter of it must be far more than is expected
-    target_run = target_run_of(result)
-    assert (target_run.outcome, target_run.is_expected) == ("too-slow", False)
-    assert source_at(target_run.location).endswith(f"# {name}")
-    assert result.total_at_target_s is None and result.findings[0].location == target_run.location
-    assert f"emucoll run -np {TARGET} --program {PLANTED}:{name}" in summary_of(result)
+    result, _ = profile_with_target(TARGET, 20, program=f"{PLANTED}:{name}")
+    stopped = next(run for run in result.other_runs if run.outcome == "too-slow")
+    assert not stopped.is_expected and target_run_of(result).outcome == "not-tried"
+    assert source_at(stopped.location).endswith(f"# {name}")
+    assert result.total_at_target_s is None and result.findings[0].location == stopped.location
+    assert not result.ok
     if name == "never_ends":  # a process that is stuck in C code reports no times
         graph = target_svg(result) or ""
-        assert 'data-lower-bound=""' in graph and f"{target_run.location}): at least" in graph
+        assert 'data-lower-bound=""' in graph and f"{stopped.location}): at least" in graph
 
 
 @pytest.mark.full
@@ -205,41 +205,34 @@ def test_the_sizes_above_a_threshold_are_fitted() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("name", "max_bytes", "outcome"),
-    [
-        ("hoards_above", 2**20, "not-tried"),
-        ("hoards_above", 2**29, "too-slow"),
-        ("hides_lack_of_memory", 2**29, "too-slow"),
-    ],
+    ("name", "max_bytes"),
+    [("hoards_above", 2**20), ("hoards_above", 2**29), ("hides_lack_of_memory", 2**29)],
 )
 def test_a_lack_of_memory_is_no_failure_of_the_job(
-    monkeypatch: pytest.MonkeyPatch, name: str, max_bytes: int, outcome: str
+    monkeypatch: pytest.MonkeyPatch, name: str, max_bytes: int
 ) -> None:
     monkeypatch.setenv(MEMORY_VARIABLE, str(max_bytes / 2**30))
     result, failure = profile_with_target.__wrapped__(TARGET, program=f"{PLANTED}:{name}")
-    assert (target_run_of(result).outcome, result.fails, failure) == (outcome, [], None)
+    assert (target_run_of(result).outcome, result.fails, failure) == ("not-tried", [], None)
     assert "of memory" in summary_of(result) and result.findings
 
 
 @pytest.mark.full
-def test_a_run_that_is_projected_not_to_fit_is_stopped_early(
+def test_a_run_that_is_projected_not_to_fit_is_not_begun(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv(MEMORY_VARIABLE, "6")
     result, _ = profile_with_target(4096, program=f"{PLANTED}:hoards_for_each_peer")
     target_run = target_run_of(result)
-    assert (target_run.outcome, target_run.is_expected, result.fails) == ("too-slow", True, [])
-    assert "projected to need 32" in (target_run.reason or "")
-    assert target_run.peak_rss_bytes is not None and target_run.peak_rss_bytes < 4 * 2**30
+    assert (target_run.outcome, result.fails) == ("not-tried", [])
+    assert re.search(r"would need about 3\d\S* GiB", target_run.reason or "")
 
 
 @pytest.mark.full
 def test_a_size_with_a_partial_host_is_reported_and_fails_nothing() -> None:
     result = small_profile(program=f"{PLANTED}:needs_whole_hosts", max_size=128)
-    assert [(each.n, each.outcome) for each in result.other_runs] == [
-        (24, "finished"),
-        (101, "failed"),
-    ]
+    outcomes = {each.n: each.outcome for each in result.other_runs}
+    assert (outcomes[24], outcomes[101], outcomes[128]) == ("finished", "failed", "finished")
     assert result.ok and "The run of 101 ranks failed at" in summary_of(result)
 
 

@@ -1,8 +1,9 @@
-"""Decides why the job would fail, from the runs that have failed, the keys that ranks have
-overwritten, and the projected timeouts.
+"""Decides why the job would fail, from the runs that have failed and the keys that ranks have
+overwritten.
 """
 
 from collections import defaultdict
+from collections.abc import Sequence
 from itertools import chain
 
 from msgspec.structs import replace
@@ -10,14 +11,11 @@ from msgspec.structs import replace
 from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import WRONG
 from emucoll.harness.results.schema import JobFailure, RunError, RunWarning
-from emucoll.harness.scaling.profile.causes.decide.timeouts import ProjectedTimeouts
-from emucoll.harness.scaling.profile.causes.measure.baseline import (
-    Baseline,
-)
-from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
+from emucoll.harness.scaling.profile.causes.measure.observation import Observation
 from emucoll.harness.scaling.profile.causes.measure.overwrites import KeyJudge
-from emucoll.harness.scaling.profile.causes.measure.sampled_runs import SampledRuns
+from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
 from emucoll.harness.scaling.profile.causes.measure.target import describe_run
+from emucoll.harness.scaling.profile.causes.users_lines import Line
 from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.harness.scaling.profile.simulate import SimulationFailed
 from emucoll.harness.scaling.profile.size_runs import (
@@ -33,49 +31,40 @@ _CONSEQUENCES = (ErrorCode.HANG, ErrorCode.WRONG_RING)
 class Failures:
     """Why the job of one profile would fail."""
 
-    def __init__(self, experiments: Experiments, baseline: Baseline, runs: SampledRuns) -> None:
-        self._experiments, self._runs = experiments, runs
-        self._has_finished_target = runs.describe_target().outcome == "finished"
+    def __init__(
+        self, small: SmallJobs, runs: Sequence[Observation], uneven: Observation | None, entry: Line
+    ) -> None:
+        """`runs` are those of the ladder. A failure of the `uneven` run is not the job's."""
+        self._spec = spec = small.spec
         self.fails: list[JobFailure] = []
         self.warnings: list[RunWarning] = []
-        self.fatal = baseline.failure
+        self.fatal = small.failure
         """The failure that gives the profile its exit code."""
-        if not self._has_finished_target:  # otherwise the code need not work at a smaller size
-            self._note_largest_failure()
-        self._judge_keys()
+        if runs[-1].n < spec.target or not runs[-1].is_finished:  # else smaller ones need not work
+            self._note_largest_failure(runs)
+        self._judge_keys(small, [*runs, *filter(None, [uneven])], entry)
 
-    def add_timeouts(self, timeouts: ProjectedTimeouts, is_model_confirmed: bool) -> None:
-        """Add what the model says about the timeouts, unless real runs say more."""
-        if self.fails or not is_model_confirmed:
-            return
-        if timeouts.expiring is not None and not self._has_finished_target:
-            self.fails.append(timeouts.expiring)
-        elif timeouts.warning is not None:
-            self.warnings.append(timeouts.warning)
-
-    def _note_largest_failure(self) -> None:
-        failed = [run for run in self._runs.observations if run.ending == "failed"]
+    def _note_largest_failure(self, runs: Sequence[Observation]) -> None:
+        failed = [run for run in runs if run.ending == "failed"]
         if failed and (error := failed[-1].error) is not None:
             self.fails.append(self._job_failure(describe_run(failed[-1])))
             # A timeout or a limit depends on the cluster's model, so it gives no exit code.
             if self.fatal is None and not is_timeout_or_limit(error):
-                spec = self._experiments.spec.sampled_run_spec(failed[-1].n)
+                spec = self._spec.sampled_run_spec(failed[-1].n)
                 self.fatal = SimulationFailed.with_error(spec, error, failed[-1].exit_code)
         elif self.fatal is not None:
             self.fails.append(self._job_failure(failed_run(self.fatal.n, self.fatal.plain_error)))
 
     def _job_failure(self, run: SizeRun) -> JobFailure:
-        is_target = run.n == self._experiments.spec.target
+        is_target = run.n == self._spec.target
         size = "" if is_target else f"It fails with {run.n:,} ranks already. "
         return JobFailure(what=f"{size}{run.reason}", location=run.location)
 
-    def _judge_keys(self) -> None:
+    def _judge_keys(self, small: SmallJobs, runs: Sequence[Observation], entry: Line) -> None:
         """Report the largest size at which ranks have overwritten a key that was not theirs."""
-        experiments = self._experiments
-        is_program = not experiments.spec.workload.forms_ring
-        judge = KeyJudge(experiments.key_habits, experiments.entry, is_program)
-        by_size = defaultdict(list, experiments.collisions)
-        for run in self._runs.with_uneven:
+        judge = KeyJudge(small.key_habits, entry, is_program=not self._spec.workload.forms_ring)
+        by_size = defaultdict(list, small.collisions)
+        for run in runs:
             by_size[run.n] = [*by_size[run.n], *run.collisions]
         overwrites: dict[int, RunError] = {}
         for n, collisions in by_size.items():
@@ -93,7 +82,7 @@ class Failures:
             error = overwrites[failure.n]
             consequence = describe_failure(failure.plain_error)
             error = replace(error, cause=f"{error.cause} The run then failed. {consequence}")
-            spec = self._experiments.spec.virtual_run_spec(failure.n)
+            spec = self._spec.virtual_run_spec(failure.n)
             self.fatal = SimulationFailed.with_error(spec, error, WRONG)
             self.fails.clear()
         largest = max(overwrites)

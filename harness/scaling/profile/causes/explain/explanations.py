@@ -3,10 +3,8 @@
 from emucoll.harness.formatting import format_size
 from emucoll.harness.results.analysis.curves import ONE
 from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
-from emucoll.harness.scaling.profile.causes.measure.computation import Computation
-from emucoll.harness.scaling.profile.causes.measure.traced_formation import EXCHANGE
-from emucoll.harness.scaling.profile.causes.measure.traced_run import SLEEP
-from emucoll.harness.scaling.profile.causes.model.breakdown import Impact
+from emucoll.harness.scaling.profile.causes.decide.decision import Impact
+from emucoll.harness.scaling.profile.causes.measure.calls import EXCHANGE, SLEEP, Site
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.known_bottlenecks import (
     LATE_START,
@@ -14,7 +12,6 @@ from emucoll.harness.scaling.profile.known_bottlenecks import (
     Bottleneck,
 )
 from emucoll.harness.scaling.profile.phases import CONNECT_PEERS, FORM, LOOK_UP
-from emucoll.sim.causes.trail import Site
 
 _LOCKING_OPERATIONS = ("compare_set", "add", "queue_pop", "lock")
 _READING_OPERATIONS = ("get", "wait", "check")
@@ -56,13 +53,13 @@ def _at(site: Site) -> str:
 
 def explain_serial(impact: Impact) -> Bottleneck | None:
     """Return the explanation of time that the ranks spend one after another, if they do."""
-    if (site := impact.blame.chain_site) is None:
+    if (site := impact.chain_site) is None:
         return None
     if impact.cause.site.operation == EXCHANGE:
         cause = f"The ranks form a chain, in which each waits {_at(site)} for the one before it."
         return Bottleneck(cause, _TREE_REMEDY)
-    is_lock = site.operation in _LOCKING_OPERATIONS
-    is_work = impact.cause.activity != "chain"  # otherwise the handovers themselves take the time
+    is_lock = site.operation in _LOCKING_OPERATIONS and not impact.is_in_groups
+    is_work = impact.seen.kind != "latency"  # otherwise the handovers themselves take the time
     if is_work and is_lock:
         return Bottleneck(
             f"A rank does this while it holds the lock that the others wait for {_at(site)}, so "
@@ -70,7 +67,7 @@ def explain_serial(impact: Impact) -> Bottleneck | None:
             "Do this work before taking the lock or after releasing it, or do without the lock.",
         )
     if is_work:
-        who = "Groups of ranks" if impact.blame.is_in_groups else "The ranks"
+        who = "Groups of ranks" if impact.is_in_groups else "The ranks"
         return Bottleneck(
             f"{who} do this one after another, because each waits {_at(site)} until the one "
             "before it is done.",
@@ -89,14 +86,12 @@ def explain_serial(impact: Impact) -> Bottleneck | None:
 
 
 def _others_wait(impact: Impact) -> str:
-    site = impact.blame.waiting_site
+    site = impact.seen.waiting_site
     return "the job waits for it" if site is None else f"the others wait for it {_at(site)}"
 
 
-def explain_sleep(impact: Impact, who: str | None, is_pause: bool, is_repeated: bool) -> Bottleneck:
-    """`who` is the one rank that sleeps, if the others do not. `is_pause` is true for the sleep
-    between two polls, and `is_repeated` if a rank sleeps here many times.
-    """
+def explain_sleep(impact: Impact, who: str | None) -> Bottleneck:
+    """`who` is the one rank that sleeps, if the others do not."""
     operation = impact.cause.site.operation
     if operation == START_SKEW:
         return LATE_START
@@ -105,8 +100,8 @@ def explain_sleep(impact: Impact, who: str | None, is_pause: bool, is_repeated: 
             "The job waits for the process that --inject has stopped.",
             "Let a spare take its place, or go on without it.",
         )
-    if is_pause:
-        is_chain = impact.blame.chain_site is not None
+    if impact.seen.is_polling:
+        is_chain = impact.chain_site is not None
         cause = "A rank that polls notices a change only when this pause ends"
         cause += ", and the ranks wait for each other in a chain." if is_chain else "."
         return Bottleneck(cause, "Wait for the event instead of polling, or shorten the pause.")
@@ -118,7 +113,7 @@ def explain_sleep(impact: Impact, who: str | None, is_pause: bool, is_repeated: 
             "Make sure that what it waits for arrives, or do not wait for it.",
         )
     grows = impact.order > ONE
-    if grows and is_repeated:
+    if grows and impact.seen.repeats > 4 * impact.seen.ranks:
         cause = f"{'Each rank' if who is None else who.capitalize()} sleeps here more often in a "
         cause += f"larger job, one sleep after another, and {_others_wait(impact)}."
         remedy = "Sleep less often, or let the sleeps overlap, which a loop or a lock prevents."
@@ -141,36 +136,26 @@ def explain_sleep(impact: Impact, who: str | None, is_pause: bool, is_repeated: 
     )
 
 
-def explain_computation(
-    impact: Impact, computation: Computation | None, who: str | None, target: int
-) -> Bottleneck | None:
-    """`computation` is None if the lines could not be counted."""
-    if (serial := explain_serial(impact)) is not None or computation is None:
+def explain_computation(impact: Impact, who: str | None, is_serial: bool) -> Bottleneck:
+    """`who` is the one rank that computes, if the others do not. The path also passes through many
+    ranks that compute at the same time, as in a ring, so `is_serial` has to tell a real chain.
+    """
+    if is_serial and (serial := explain_serial(impact)) is not None:
         return serial
-    count = computation.counts[computation.call.site.line]
-    subject = "Each rank" if who is None else f"Only {who}"
-    if who is None and (computation.only_ranks or not computation.is_uniform):
-        subject = "The busiest rank"
-    if computation.is_in_c:
-        cause = f"{subject} executes this line, which does more work each time in a larger job"
-    elif count.order > ONE and count.estimate(target).is_supported:
-        times = f"{count.at(target):,.0f} times (extrapolated from small runs)"
-        cause = f"A rank executes this line up to {times}"
-        if who is not None:
-            cause = f"{who.capitalize()} alone executes this line {times}"
-    else:
-        cause = f"{subject} computes here"
-    cause += "." if who is None else f", and {_others_wait(impact)}."
-    if computation.is_in_c and count.order > ONE:
+    power = impact.order.power
+    longer = ", for longer in a larger job" if power > 0 else ""
+    cause = f"Each rank that comes to this line computes there{longer}."
+    if who is not None:
+        cause = f"{who.capitalize()} alone computes here{longer}, and {_others_wait(impact)}."
+    if power >= 1.5:
         remedy = (
-            "This line copies or searches all the data again in each iteration. Collect the pieces "
-            "and join them once, work only on what is new, or look items up in a set."
+            "Look for work on all pairs of ranks, or for a loop that copies or searches all the "
+            "data again in each iteration. Use a single pass, a set or a dictionary, and work only "
+            "on what is new."
         )
-    elif impact.order.power >= 2:
-        remedy = "Replace the work on all pairs of ranks by a single pass, a set or a dictionary."
-    elif impact.order.power >= 1 and who is None:
+    elif power > 0 and who is None:
         remedy = "Let each rank compute only its own part."
-    elif impact.order.power >= 1:
+    elif power > 0:
         remedy = "Divide this work among the ranks, or do less of it for each rank."
     else:
         remedy = "Make this code faster, or keep its result from one start to the next."
@@ -178,10 +163,10 @@ def explain_computation(
 
 
 def explain_traffic(
-    impact: Impact, resource: str, is_superlinear: bool, server: str | None, polls: bool
+    impact: Impact, resource: str, is_superlinear: bool, server: str | None
 ) -> Bottleneck:
     """`resource` is the count that takes the time, and `server` the process that it keeps busy."""
-    site = impact.cause.site
+    site, polls = impact.cause.site, impact.seen.is_polling
     if site.operation in _WORK_OF_EMUCOLL:
         return _WORK_OF_EMUCOLL[site.operation]
     is_race = site.operation == "compare_set" and (polls or is_superlinear)
@@ -190,7 +175,7 @@ def explain_traffic(
         remedy = _POLLING_REMEDY
         if is_race:
             cause, remedy = _RACE.cause, _RACE.fix
-        elif impact.blame.chain_site is not None:
+        elif impact.chain_site is not None:
             cause = "The ranks form a chain, in which each polls until the one before it is done."
             remedy = f"Wait for the key instead of polling it. {_CHAIN_REMEDY}"
         if server is not None:
@@ -240,31 +225,18 @@ def _explain_busy_server(
     return Bottleneck(saturated, remedy)
 
 
-def explain_unforeseen(impact: Impact, largest: int, is_in_growing_loop: bool) -> Bottleneck:
-    """`largest` is the largest size from which the other costs were projected."""
+def explain_stop(impact: Impact) -> Bottleneck:
+    """Return the explanation of a line at which a run had to be stopped."""
     cause = (
-        f"This line takes far longer in a large job than jobs of up to {largest:,} ranks predict."
+        "A run was stopped here, because it took far longer than the smaller ones predict. This "
+        "may even be an endless loop."
     )
-    if impact.is_computation and impact.is_lower_bound:
-        cause += " At the target, it may even be an endless loop."
-    if impact.cause.site.operation == "compare_set":
-        return Bottleneck(f"{cause} {_RACE.cause}", _RACE.fix)
-    if is_in_growing_loop:
-        return Bottleneck(
-            f"{cause} Its loop grows with the job, and each iteration probably does too.",
-            "Check whether it copies or searches all the data again, as `+=` on bytes and `in` on "
-            "a list do. Join the pieces once after the loop, or use a set.",
-        )
-    if impact.is_computation:
-        return Bottleneck(
-            cause,
-            "Check whether it goes through all the data again each time that it runs, and work "
-            "only on what is new. A condition on the size may also lead here.",
-        )
+    if impact.seen.is_polling:
+        return Bottleneck(f"{cause} The ranks poll here.", _POLLING_REMEDY)
     return Bottleneck(
         cause,
-        "Check whether each leader or rank comes here for each group, which small jobs have few "
-        "of. Also look for a condition on the size, or a limit above which ranks have to wait.",
+        "Look for a condition on the size that leads here, and for a loop whose end a large job "
+        "never reaches.",
     )
 
 

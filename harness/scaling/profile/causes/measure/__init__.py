@@ -1,6 +1,6 @@
-"""Runs the user's code, and records what happens. Nothing here decides a line's time at the target.
+"""Makes the runs of a profile.
 
-`target` runs the target itself, and `largest_runs` the largest sizes that can finish. Both are
-*sampled* runs, which `line_times` turns into records. `baseline` makes the small *traced* jobs.
-`computation`, `large_jobs` and `memory` count, time and weigh the lines of a few ranks.
+`small_jobs` and then `ladder` run growing sizes, each as a `recorded_run`. `timing` times a few
+ranks of the jobs that do not fit, and `experiment` runs one size again without its bottleneck.
+Lines are traced only for `memory`, and to see which `branches` the small jobs take.
 """

@@ -14,6 +14,7 @@ from typing import NamedTuple, TypeAlias
 from zlib import crc32
 
 from emucoll.harness.scaling.profile.causes.users_lines import (
+    Line,
     Owner,
     line_of,
     owner_of,
@@ -21,7 +22,6 @@ from emucoll.harness.scaling.profile.causes.users_lines import (
 )
 from emucoll.programs.calls import STARTED_AT
 from emucoll.programs.process import CURRENT
-from emucoll.sim.causes.trail import Line
 from emucoll.source_files import awaiting_frames
 from emucoll.wire.tcpstore import Op, Request
 

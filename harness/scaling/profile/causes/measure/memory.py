@@ -5,24 +5,24 @@ import tracemalloc
 from collections import defaultdict
 from dataclasses import dataclass
 
+from emucoll.errors import OverLimit
 from emucoll.harness.results.analysis.curves import LINEAR, Curve, as_guess, term
 from emucoll.harness.results.analysis.growth import ALLOCATED, fit_growth
-from emucoll.harness.scaling.profile.causes.measure.baseline import Baseline, usual_ranks
-from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
+from emucoll.harness.results.analysis.growth_models import MIN_POINTS
+from emucoll.harness.scaling.profile.causes.measure.metered_run import usual_ranks
 from emucoll.harness.scaling.profile.causes.measure.meters import LineUse, MemoryMeter
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import Observation
-from emucoll.sim.causes.trail import Line, Scaling
+from emucoll.harness.scaling.profile.causes.measure.observation import Observation
+from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
+from emucoll.harness.scaling.profile.causes.users_lines import Line
+from emucoll.harness.scaling.profile.simulate import SimulationFailed
 
 MIN_BYTES = 16 * 2**20
 """The memory of one rank at the target below which a line is not reported."""
 _MIN_CLEAR_BYTES = 4096
 """What a line must hold at the largest size, so that Python's small objects cannot explain it."""
-_BUDGET_SHARE = 0.12
-_SLOWDOWN = 3.0
-"""Roughly how much longer a simulation takes under tracemalloc."""
+_MAX_JOB_S = 1.0
+"""The CPU time up to which a job is measured. Under tracemalloc, it takes several times as long."""
 _MEASURED_SIZES = 4
-_MAX_SIZE = 256
-"""CPython shares the integers up to here, so the memory of a table of ranks jumps above it."""
 _MIN_UNFITTED_BYTES = 2**20
 """What a line must hold at the largest size to be reported although its growth fits no curve."""
 
@@ -37,45 +37,34 @@ class Allocation:
     size_bytes: Curve
     only_ranks: dict[int, int]
     """That rank by size, if the others need far less."""
-    is_in_all_ranks: bool = False
-    """Whether all ranks that were watched need about as much."""
 
 
-def find_allocations(
-    experiments: Experiments, baseline: Baseline, max_size: int = _MAX_SIZE
-) -> list[Allocation] | None:
+def find_allocations(small: SmallJobs, max_size: int) -> list[Allocation] | None:
     """Return the lines that need memory, the largest at the target first. Return None if memory
     could not be measured.
     """
-    if tracemalloc.is_tracing() or experiments.has_own_tracer:  # neither can be shared
+    if tracemalloc.is_tracing():  # it cannot be shared
         return None
-    allowed_s = _BUDGET_SHARE * experiments.budget.total_s
-    sizes = [n for n, meter in baseline.meters.items() if not meter.unfinished]
-    # Drop the sizes that are too large. They double, so all together take twice the last one.
-    while len(sizes) > _MEASURED_SIZES and (
-        sizes[-1] > max_size or _SLOWDOWN * 2 * baseline.traces[sizes[-1]].cost_s > allowed_s
-    ):
-        sizes.pop()
-    # That prediction may be too low, so the runs may take half as long again.
-    end_s = experiments.budget.used_s + 1.5 * allowed_s
+    runs = {run.n: run for run in small.runs if run.n <= max_size and run.cpu_s < _MAX_JOB_S}
+    first, target = small.runs[0], small.spec.target
+    if len(runs) < MIN_POINTS:  # the code may not work at these sizes, which is then no error
+        runs |= {n: first for n in (first.n // 4, first.n // 2, first.n) if n > 1}
     by_size: dict[int, dict[int, list[LineUse]]] = {}
-    for n in sizes[-_MEASURED_SIZES:]:
-        experiments.report(f"measuring memory at {n:,} ranks")
-        watched = baseline.meters[n].uses().keys()
-        meter = MemoryMeter(watched if len(watched) < n else usual_ranks(n))
+    for n in sorted(runs)[-_MEASURED_SIZES:]:
+        small.report(f"measuring memory at {n:,} ranks")
+        meter = MemoryMeter(usual_ranks(n))
         gc.freeze()  # the meter collects garbage, which then skips everything older than the run
         try:
-            left_s = min(end_s - experiments.budget.used_s, experiments.budget.left_s())
-            trace = experiments.attempt(n, Scaling(), meter, left_s)
+            small.meter(n, meter, like=runs[n])
+        except (OverLimit, SimulationFailed):
+            continue
         finally:
-            meter.end_job()
             gc.unfreeze()
-        if trace is None:
+        if meter.was_displaced or meter.unfinished:
             break
         by_size[n] = meter.uses()
-    if len(by_size) < 2 and experiments.spec.target not in by_size:
+    if len(by_size) < 2 and target not in by_size:
         return None
-    target = experiments.spec.target
     allocations = _fit_allocations(by_size, target)
     return sorted(allocations, key=lambda allocation: -allocation.size_bytes.at(target))
 
@@ -91,7 +80,8 @@ def _fit_allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) 
     largest = max(by_size)
     for line, uses_by_size in uses.items():
         max_bytes = {
-            n: max((use.amount for use in uses_by_size[n].values()), default=0.0) for n in by_size
+            n: max((use.size_bytes for use in uses_by_size[n].values()), default=0.0)
+            for n in by_size
         }
         if max_bytes[largest] < _MIN_CLEAR_BYTES:
             continue
@@ -99,17 +89,14 @@ def _fit_allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) 
         heavy_ranks = {}
         for n in list(by_size)[-2:]:
             heavy_ranks[n] = [
-                rank for rank, use in uses_by_size[n].items() if 10 * use.amount > max_bytes[n]
+                rank for rank, use in uses_by_size[n].items() if 10 * use.size_bytes > max_bytes[n]
             ]
         callers = uses_by_size[largest][heavy_ranks[largest][0]].callers
         is_one_rank = all(len(heavy_ranks[n]) == 1 for n in heavy_ranks)
         only_ranks = {n: heavy_ranks[n][0] for n in heavy_ranks} if is_one_rank else {}
         curve = fit_growth(max_bytes, ALLOCATED, target)
         if curve.estimate(target).is_supported or max_bytes[largest] > _MIN_UNFITTED_BYTES:
-            is_in_all_ranks = len(heavy_ranks[largest]) == len(by_size[largest])
-            allocations.append(
-                Allocation(line, callers, max_bytes, curve, only_ranks, is_in_all_ranks)
-            )
+            allocations.append(Allocation(line, callers, max_bytes, curve, only_ranks))
     return allocations
 
 

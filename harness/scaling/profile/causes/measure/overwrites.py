@@ -15,9 +15,8 @@ from emucoll.harness.scaling.profile.causes.measure.key_writes import (
     WriteSite,
     pattern_in,
 )
-from emucoll.harness.scaling.profile.causes.users_lines import location_of
+from emucoll.harness.scaling.profile.causes.users_lines import Line, location_of
 from emucoll.harness.scaling.profile.schema import SHARED_KEY
-from emucoll.sim.causes.trail import Line
 from emucoll.source_files import is_own_file
 from emucoll.wire.tcpstore import Op
 

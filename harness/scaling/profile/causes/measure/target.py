@@ -1,33 +1,24 @@
-"""Runs the target beside the small sizes, and says how that run has ended."""
+"""Says how the runs of a profile have ended, and why the target was not run."""
 
 import linecache
 from collections import defaultdict
-from contextlib import ExitStack
-from typing import Self
 
 from msgspec.structs import replace
 
+from emucoll.collectives.dry_run import MAX_MESSAGES
 from emucoll.errors import RAISE_MEMORY_LIMIT, SHARE_TABLES
 from emucoll.guard import MAX_CPU_S, memory_limit_bytes
 from emucoll.harness.formatting import format_duration, format_size
 from emucoll.harness.runtime.ranks.frames import short_path
-from emucoll.harness.scaling.profile.causes.measure.allowance import Allowance, Expectation
-from emucoll.harness.scaling.profile.causes.measure.baseline import SURPRISE_FACTOR
-from emucoll.harness.scaling.profile.causes.measure.experiments import Experiments
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import Observation, Status
-from emucoll.harness.scaling.profile.causes.measure.sampled.process import (
-    START_S,
-    SampledRun,
-)
+from emucoll.harness.scaling.profile.causes.measure.ladder import Ladder
+from emucoll.harness.scaling.profile.causes.measure.observation import Observation
+from emucoll.harness.scaling.profile.causes.measure.prediction import Need
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.harness.scaling.profile.size_runs import describe_failure, failed_run
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 
-_MIN_BYTES_PER_RANK = 6 * 1024
-"""Less than a rank of the smallest program needs, with its connection to the store."""
-_REFUSAL_S = 10.0
-"""A run that is refused within this CPU time has not really begun."""
+_SMALLER_TARGET = "Try a smaller --target."
 
 
 def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
@@ -71,92 +62,56 @@ def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
     )
 
 
-def _was_foreseen(observation: Observation, expected: Expectation) -> bool:
-    """Return whether the small sizes explain the time or the memory that a run has used."""
-    if observation.ending == "out-of-memory":
-        free_bytes = observation.max_bytes - 4 * _MIN_BYTES_PER_RANK * observation.n
-        return 2 * expected.own_bytes > free_bytes
-    if observation.error is not None and observation.error.shared_globals:
-        return True  # the copies of its modules have taken the time
-    if observation.ending == "stopped" and not expected.is_known:
-        return True
-    return observation.cpu_s < SURPRISE_FACTOR * (expected.cpu_s + START_S)
+def describe_target(spec: ProfileSpec, ladder: Ladder, was_interrupted: bool) -> SizeRun:
+    """Return how the run of the target has ended, or why there was none."""
+    need, run = ladder.need(spec.target), ladder.at_target
+    if run is not None:
+        ended = describe_run(run, is_expected=not ladder.is_surprise(run))
+        if ended.outcome != "too-slow":
+            return ended
+        if run.ending == "out-of-memory":
+            return replace(ended, remedy=_remedy_for_memory(run.computes_at(run.busy)))
+        return replace(ended, remedy=_remedy_for_time(need))
+    remedy, stopped = (
+        None,
+        [run for run in ladder.runs if run.ending in ("stopped", "out-of-memory")],
+    )
+    if was_interrupted:
+        reason = "The profile was interrupted."
+    elif not spec.runs_target:
+        reason = (
+            f"The option {'--max-np' if spec.excludes_target else '-np'} has limited the sizes."
+        )
+    elif need.size_bytes > (limit_bytes := memory_limit_bytes()):
+        reason = (
+            f"It would need about {format_size(need.size_bytes)} of memory, but emucoll may use "
+            f"only {format_size(limit_bytes)} on this machine."
+        )
+        remedy = _remedy_for_memory(is_computing=need.line is not None)
+    elif need.messages > MAX_MESSAGES:
+        reason = (
+            f"Its AllGather would send more than the {MAX_MESSAGES:,} messages that emucoll can."
+        )
+        remedy = _SMALLER_TARGET
+    elif stopped and need.cpu_s <= ladder.budget_s:
+        reason = f"Not even {stopped[0].n:,} ranks have finished."
+        remedy = _SMALLER_TARGET
+    else:
+        where = "" if need.line is None else f", mostly at {location_of(need.line)}"
+        reason = (
+            f"That would take about {format_duration(need.cpu_s)} of CPU time{where}, and --budget "
+            f"is {ladder.budget_s:g}s."
+        )
+        remedy = _remedy_for_time(need)
+    return SizeRun(n=spec.target, outcome="not-tried", reason=reason, remedy=remedy)
 
 
-def _remedy(observation: Observation, expected: Expectation) -> str | None:
-    """Return what would let a stopped run finish, unless `emucoll run` can do that. It has the same
-    limit on memory, and more time.
-    """
-    is_computing = observation.computes_at(observation.busy)
-    if observation.ending == "out-of-memory":
-        return f"{SHARE_TABLES} {RAISE_MEMORY_LIMIT}" if is_computing else RAISE_MEMORY_LIMIT
-    if max(expected.least_cpu_s, observation.skipped_s) < MAX_CPU_S:
+def _remedy_for_memory(is_computing: bool) -> str:
+    return f"{SHARE_TABLES} {RAISE_MEMORY_LIMIT}" if is_computing else RAISE_MEMORY_LIMIT
+
+
+def _remedy_for_time(need: Need) -> str | None:
+    """Return what would let a run finish, unless `emucoll run` can do that. It has more time."""
+    if need.simulating_s + need.computing_s < MAX_CPU_S:
         return None
-    return SHARE_TABLES if is_computing else "Try a smaller --target."
-
-
-class TargetRun(ExitStack):
-    """The sampled run of the target, which begins with the `with` block if the profile has one."""
-
-    def __init__(self, spec: ProfileSpec, budget_s: float) -> None:
-        super().__init__()
-        self._spec, self._budget_s = spec, budget_s
-        self._run: SampledRun | None = None
-        self.observation: Observation | None = None
-        option = "--max-np" if spec.chooses_sizes else "-np"
-        self.result = self._not_tried(f"The option {option} has limited the sizes.")
-
-    def _not_tried(self, reason: str) -> SizeRun:
-        return SizeRun(n=self._spec.target, outcome="not-tried", reason=reason)
-
-    def __enter__(self) -> Self:
-        spec = self._spec
-        if not spec.runs_target:
-            return self
-        needed_bytes, limit_bytes = spec.target * _MIN_BYTES_PER_RANK, memory_limit_bytes()
-        if needed_bytes > limit_bytes:
-            self.result = self._not_tried(
-                f"It needs more than {format_size(needed_bytes)} of memory, but emucoll may use "
-                f"only {format_size(limit_bytes)} on this machine."
-            )
-            self.result = replace(self.result, remedy=RAISE_MEMORY_LIMIT)
-        else:
-            self._run = self.enter_context(SampledRun(spec, spec.target, self._budget_s))
-        return self
-
-    def cancel(self, reason: str) -> None:
-        """End the run without looking at it."""
-        if self._run is not None:
-            self._run = None
-            self.result = self._not_tried(reason)
-            self.close()
-
-    def finish(self, experiments: Experiments, expected: Expectation) -> None:
-        """Wait for the run."""
-        if self._run is None:
-            return
-        target = self._spec.target
-        allowance = Allowance(self._run.request, expected)
-
-        def should_go_on(cpu_s: float, status: Status) -> bool:
-            goes_on = allowance.allows(cpu_s, status)
-            stage = ": ".join(filter(None, [f"simulating {target:,} ranks", status.places]))
-            experiments.report(stage, allowance.share_done)
-            return goes_on
-
-        observation = self._run.wait(should_go_on)
-        if allowance.lacks_memory and observation.ending == "stopped":
-            observation = replace(observation, ending="out-of-memory")
-        self._run = None
-        self.close()
-        if observation.ending == "refused" and observation.cpu_s < _REFUSAL_S:
-            self.result = self._not_tried(describe_run(observation).reason or "")
-            return
-        self.observation = observation
-        self.result = describe_run(observation, _was_foreseen(observation, expected))
-        if self.result.outcome != "too-slow":
-            return
-        self.result = replace(self.result, remedy=_remedy(observation, expected))
-        if allowance.reason is not None:
-            stopped = f"emucoll stopped it after {format_duration(observation.cpu_s)} of CPU time."
-            self.result = replace(self.result, reason=f"{stopped} {allowance.reason}")
+    return SHARE_TABLES if need.computing_s > need.simulating_s else _SMALLER_TARGET

@@ -13,8 +13,10 @@ from typing import Any
 
 from emucoll.harness.scaling.profile.causes.users_lines import Owner, owner_of
 
-_MAX_LINES = 300
-"""The lines after which a timing ends, since tracing slows the code down."""
+_MAX_LINES, _MAX_CALLS = 300, 3000
+"""The events after which a timing ends, since tracing slows the code down. Each item of a generator
+is a call.
+"""
 _DOMINANT_SHARE = 0.8
 """The share that one line must have among those that lead to the sampled one."""
 _MIN_TRACED_SHARE = 0.2
@@ -35,6 +37,7 @@ class LineTimer:
         """The time of each line since Python could last handle a signal."""
         self._other_sampled: Collection[int] = ()
         self.running_number, self._since_s, self._lines_left = sampled_number, 0.0, 0
+        self._calls_left = 0
 
     @property
     def is_timing(self) -> bool:
@@ -53,6 +56,7 @@ class LineTimer:
         their own samples, because they call a function of C.
         """
         self._other_sampled, self._lines_left = other_sampled, _MAX_LINES
+        self._calls_left = _MAX_CALLS
         self.running_number, self._since_s = self._sampled_number, perf_counter()
         # A signal handler calls this, perhaps while `_note_time` goes through the earlier times.
         self._pending_s = defaultdict(float)
@@ -70,6 +74,9 @@ class LineTimer:
         is_users_time = caller and owner_of(caller.f_code.co_filename) is not Owner.EMULATION
         self._note_time(counts=bool(is_users_time))
         self._pending_s.clear()
+        self._calls_left -= 1
+        if not self._calls_left:
+            self.stop()
         if frame.f_code is not self.code:
             return None
         self.running_number = frame.f_lineno  # a coroutine that resumes goes on in this line

@@ -4,12 +4,11 @@ A large AllGather is simulated from its message list, so its computation takes n
 longest chain of computations that wait for each other is added to the simulated time instead.
 """
 
-from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from emucoll.collectives.script import Script
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import Stack
+from emucoll.harness.scaling.profile.causes.users_lines import Stack
 
 
 class Computed(NamedTuple):
@@ -28,10 +27,10 @@ class _Chain(NamedTuple):
     before: "_Chain | None"
 
 
-def longest_chain_s(script: Script, computations: Sequence[Computed]) -> dict[Stack, float]:
-    """Return the seconds of each stack on the longest chain. `computations` are in their order."""
+def longest_chain(script: Script, computations: Sequence[Computed]) -> list[Computed]:
+    """Return those of the computations, which are in their order, that form the longest chain."""
     if not computations:
-        return {}
+        return []
     of_rank = [_Chain(0.0, None, None)] * script.nranks
     of_message: dict[int, _Chain] = {}
     position = 0
@@ -49,9 +48,8 @@ def longest_chain_s(script: Script, computations: Sequence[Computed]) -> dict[St
         pass_messages(computed.position)
         position, before = computed.position, of_rank[computed.rank]
         of_rank[computed.rank] = _Chain(before.total_s + computed.seconds, computed, before)
-    seconds: dict[Stack, float] = defaultdict(float)
-    chain = max(of_rank, key=lambda chain: chain.total_s)
+    chain, backward = max(of_rank, key=lambda chain: chain.total_s), []
     while chain.last is not None and chain.before is not None:
-        seconds[chain.last.stack] += chain.last.seconds
+        backward.append(chain.last)
         chain = chain.before
-    return seconds
+    return backward[::-1]

@@ -1,10 +1,9 @@
 """The process of a sampled run: `SampledRun` starts it, and it executes this module."""
 
 import json
-import math
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -28,27 +27,24 @@ from emucoll.harness.runtime.processes.guarded import (
 from emucoll.harness.runtime.processes.helper import Helper
 from emucoll.harness.runtime.statement_marks import mark_at_import
 from emucoll.harness.scaling.profile.causes.measure.branches import statements_to_mark
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
-    Ending,
+from emucoll.harness.scaling.profile.causes.measure.calls import Site
+from emucoll.harness.scaling.profile.causes.measure.observation import (
     Observation,
     Request,
     Skipping,
     Status,
-    WantedLine,
+    Timing,
 )
 from emucoll.harness.scaling.profile.causes.measure.sampled.simulation import (
     ASK,
     STOP,
     SampledSimulation,
 )
-from emucoll.harness.scaling.profile.causes.measure.sampled.timed_ranks import time_ranks
-from emucoll.harness.scaling.profile.causes.users_lines import Owner, owner_of
+from emucoll.harness.scaling.profile.causes.measure.sampled.timed_ranks import TimedRanks
+from emucoll.harness.scaling.profile.causes.users_lines import Line, Owner, owner_of
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.loading import look_in, own_search_path
-from emucoll.sim.causes.trail import Line
 
-_TIMED_RUNS_PER_LIMIT = 4
-"""A run that times lines goes on beside that of the target, so it gets only a part of that."""
 START_S = 1.0
 """About how long the process of a run takes to import emucoll."""
 _MAX_ATTEMPTS = 4
@@ -70,10 +66,11 @@ class SampledRun:
         spec: ProfileSpec,
         n: int,
         max_cpu_s: float,
-        wanted_lines: Sequence[WantedLine] = (),
         skipping: Skipping | None = None,
+        timing: Timing | None = None,
+        without: Site | None = None,
     ) -> None:
-        """Start the run. `skipping` is what another size has found. Raises HarnessError and
+        """Start the run. Request describes the arguments. Raises HarnessError and
         UsageError.
         """
         is_within_sampled_run = getattr(sys.modules["__main__"], "__file__", None) == __file__
@@ -86,9 +83,10 @@ class SampledRun:
             spec=spec,
             n=n,
             max_cpu_s=max_cpu_s,
-            max_bytes=int(memory_limit_bytes()) // (_TIMED_RUNS_PER_LIMIT if wanted_lines else 1),
+            max_bytes=int(memory_limit_bytes()),
             search_path=own_search_path(),
-            wanted_lines=list(wanted_lines),
+            timing=timing,
+            without=without,
             skipping=skipping or Skipping(),
         )
         self._earlier_attempts_s = 0.0
@@ -143,12 +141,7 @@ class SampledRun:
             observation = self._wait_for_attempt(should_go_on)
         if self._whole_code_fits(observation):
             self._start_again(Skipping(is_final=True))
-
-            def is_within_budget(cpu_s: float, status: Status) -> bool:
-                should_go_on(cpu_s, status)  # it shows the progress, but has a worse prediction
-                return cpu_s <= self.request.max_cpu_s
-
-            last = self._wait_for_attempt(is_within_budget)
+            last = self._wait_for_attempt(should_go_on)
             if last.ending in ("finished", "failed"):
                 observation = last
         return observation
@@ -158,8 +151,10 @@ class SampledRun:
         return self._cpu_s if self._observation is None else self._observation.cpu_s
 
     def _whole_code_fits(self, run: Observation) -> bool:
-        # A run that was told what to skip only adds a point to a fit.
-        if not (run.is_finished and run.skipping_ranks) or self.request.skipping.statements:
+        is_target = run.n == self.request.spec.target  # a smaller run only adds a point to a fit
+        if not (
+            run.is_finished and run.skipping_ranks and is_target and self.request.without is None
+        ):
             return False
         left_s = self.request.max_cpu_s - self._earlier_attempts_s - run.cpu_s
         return run.cpu_s + run.skipped_s < left_s
@@ -242,20 +237,18 @@ def _serve() -> NoReturn:
         finally:
             exit_at_once(0)
 
-    simulation = None if request.wanted_lines else SampledSimulation(request, report, send)
+    run: TimedRanks | SampledSimulation
+    if request.timing is None:
+        run = SampledSimulation(request, report, send)
+    else:
+        run = TimedRanks(request, request.timing, report)
 
     def end_at_limit(error: OverLimit) -> NoReturn:
-        ending: Ending = "out-of-memory" if error.limit == error.MEMORY else "stopped"
-        if simulation is not None:
-            simulation.end(ending)
-        report(Observation(n=request.n, ending=ending, cpu_s=process_time()))
+        run.end("out-of-memory" if error.limit == error.MEMORY else "stopped")
 
-    # The profile stops a run that only times lines, since it wants those that are done by then.
-    max_cpu_s = math.inf if simulation is None else request.max_cpu_s - process_time()
+    max_cpu_s = request.max_cpu_s - process_time()
     with ending_with_parent(), guarded(max_cpu_s, request.max_bytes, end_at_limit):
-        if simulation is None:
-            time_ranks(request, report)
-        simulation.run()
+        run.run()
 
 
 if __name__ == "__main__":

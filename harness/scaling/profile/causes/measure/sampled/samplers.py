@@ -1,43 +1,32 @@
-"""Finds out where a simulated job spends its time, at a cost that does not depend on its events."""
+"""Samples what the user's code computes, at a cost that does not depend on the job's events."""
 
-import heapq
 import sys
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from time import thread_time
 from traceback import walk_stack
 from types import FrameType
-from typing import NamedTuple
 
 from emucoll.harness.runtime.processes.usage import rss_bytes
-from emucoll.harness.scaling.profile.causes.measure.resumed_frames import watch_resumed_frames
+from emucoll.harness.scaling.profile.causes.measure.metered_run import usual_ranks
+from emucoll.harness.scaling.profile.causes.measure.observation import BusiestRank, Divide
 from emucoll.harness.scaling.profile.causes.measure.sampled import line_timer
 from emucoll.harness.scaling.profile.causes.measure.sampled.line_timer import LineTimer
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
-    Stack,
-    StackActivity,
-    TimeOfStack,
-)
 from emucoll.harness.scaling.profile.causes.users_lines import (
+    Line,
     Owner,
+    Stack,
     owner_of,
     running_line,
     users_stack,
 )
-from emucoll.sim.causes.trail import Line
-from emucoll.sim.loop import VirtualLoop
 
 _MEMORY_INTERVAL_S = 0.05
 _RECENT_SAMPLES = 500
+_AS_BUSY = 0.7
 _MIN_REFINED_S = 0.1
 """The CPU time at a sampled line from which on the lines before it are timed one by one."""
-_FIRST_STEP_S, _STEP_SHARE = 1e-4, 0.002
-"""The total time is not known beforehand, so each step of virtual time is this share of the time
-so far. That takes a few thousand samples.
-"""
-_MAX_WATCHED_CALLS = 1000
-"""The calls and returns after which a sample waits for the next one. Watching them is slow."""
 
 
 def _is_users(frame: FrameType | None) -> bool:
@@ -48,167 +37,6 @@ def _is_starting(frame: FrameType) -> bool:
     return frame.f_lineno == frame.f_code.co_firstlineno
 
 
-def _resumed_frame(frame: FrameType, event: str) -> FrameType | None:
-    """Return the user's frame that an event of `sys.setprofile` shows to be running, if any."""
-    if not _is_users(frame):
-        returns_to_user = event == "return" and _is_users(frame.f_back)
-        return frame.f_back if returns_to_user else None
-    # Resuming a coroutine enters each of its frames, although the innermost may go on waiting.
-    is_only_passed = event == "call" and not _is_starting(frame)
-    return None if is_only_passed else frame
-
-
-class _Computation(NamedTuple):
-    until_s: float
-    from_s: float
-    rank: int
-    stack: Stack
-
-
-class _Batch(NamedTuple):
-    """The store's work on the keys of one request."""
-
-    until_s: float
-    from_s: float
-    stack: Stack
-
-
-class _Sample(NamedTuple):
-    seconds: float
-    computation: _Computation | None
-    """One that was under way when the sample was taken."""
-    batch_stack: Stack
-    """The call on whose keys the store was working then, or empty."""
-
-
-class Timeline:
-    """Samples virtual time. A sample belongs to the call that returns next in any rank, because the
-    job could not go on without that. While a server is busy, these are the calls that it serves.
-    A request of many keys takes far longer than the others and may return much later, so it gets
-    the samples during which the store works on it.
-
-    Unlike a critical path, this gives a share to costs that overlap with a longer one.
-    """
-
-    def __init__(self, loop: VirtualLoop, is_polling: Callable[[FrameType], bool]) -> None:
-        """`is_polling` says whether a frame is resumed whether or not the job makes progress."""
-        self._loop, self._is_polling = loop, is_polling
-        self._seconds: dict[StackActivity, float] = defaultdict(float)
-        self._sampled_until_s = self._counts_from_s = 0.0
-        """The virtual times of the latest sample, and from which on the result counts."""
-        self._unassigned: list[_Sample] = []
-        """The samples since the last call returned."""
-        self._computations: list[_Computation] = []
-        """A heap of the computations that have not ended in virtual time, the next to end first."""
-        self._computing_until_s: dict[int, float] = {}
-        """By rank, when its latest computation ends."""
-        self._batches: deque[_Batch] = deque()
-        """Those that the store has not finished, in the order in which it works on them."""
-        self._resumed_stack: Stack = ()
-        self._ended_s: float | None = None
-        self._events_left_to_watch = 0
-        self.knows_turns = False
-        """Whether `watch` is called whenever a rank resumes. Otherwise each sample calls it."""
-        # An ordinary timer would hide a deadlock, so samples are scheduled with `end_at`.
-        loop.end_at(_FIRST_STEP_S, self._sample)
-
-    def add_computation(self, rank: int, stack: Stack, seconds: float) -> None:
-        """Note that a rank computes for so much longer."""
-        from_s = max(self._loop.now, self._computing_until_s.get(rank, 0.0))
-        self._computing_until_s[rank] = from_s + seconds
-        heapq.heappush(self._computations, _Computation(from_s + seconds, from_s, rank, stack))
-
-    def add_batch(self, stack: Stack, from_s: float, until_s: float) -> None:
-        """Note when the store works on the keys of a call."""
-        self._batches.append(_Batch(until_s, from_s, stack))
-
-    def forget(self) -> None:
-        """Leave the time so far out of the result."""
-        self._sampled_until_s = self._counts_from_s = self._loop.now
-        self._seconds.clear()
-        self._unassigned.clear()
-
-    def note_end(self) -> None:
-        """Note that the last rank has returned. What follows is emucoll's cleanup."""
-        self._ended_s = self._loop.now
-
-    def _sample(self) -> None:
-        if self._ended_s is not None:
-            return
-        now_s = self._loop.now
-        self._note_time_until(now_s)
-        if not self.knows_turns:
-            self.watch()
-        self._loop.end_at(now_s + max(_FIRST_STEP_S, _STEP_SHARE * now_s), self._sample)
-
-    def watch(self) -> None:
-        """Give the samples since the last return to the next call that returns, if that is soon."""
-        if self._unassigned:
-            self._events_left_to_watch = _MAX_WATCHED_CALLS
-            sys.setprofile(self._watch_for_return)
-            watch_resumed_frames()
-
-    def _note_time_until(self, now_s: float) -> None:
-        computations = self._computations
-        while computations and computations[0].until_s < now_s:
-            heapq.heappop(computations)
-        under_way = computations[0] if computations and computations[0].from_s <= now_s else None
-        batches = self._batches
-        while batches and batches[0].until_s < now_s:
-            batches.popleft()
-        batch_stack = batches[0].stack if batches and batches[0].from_s <= now_s else ()
-        self._unassigned.append(_Sample(now_s - self._sampled_until_s, under_way, batch_stack))
-        self._sampled_until_s = now_s
-
-    def _watch_for_return(self, frame: FrameType, event: str, _value: object) -> None:
-        """A profile function that gives the pending samples to the first user's frame to resume."""
-        resumed = _resumed_frame(frame, event)
-        if resumed is not None:
-            sys.setprofile(None)
-            self._resumed_stack = users_stack(resumed)
-            self._assign(is_progress=not self._is_polling(resumed))
-            return
-        self._events_left_to_watch -= 1
-        if not self._events_left_to_watch:
-            sys.setprofile(None)
-
-    def _assign(self, is_progress: bool) -> None:
-        """Give each pending sample to its computation, unless the job has gone on without that."""
-        for seconds, computation, batch_stack in self._unassigned:
-            if computation is not None and (
-                not is_progress or computation.until_s <= self._loop.now
-            ):
-                self._seconds[StackActivity(computation.stack, is_computation=True)] += seconds
-            elif stack := batch_stack or self._resumed_stack:
-                self._seconds[StackActivity(stack, is_computation=False)] += seconds
-        self._unassigned.clear()
-
-    def finish(self, has_failed: bool) -> tuple[float, list[TimeOfStack]]:
-        """Return the virtual time that was reached, and its parts. It includes the computation that
-        has been done, but has yet to pass in virtual time.
-        """
-        sys.setprofile(None)
-        now_s = self._loop.now if self._ended_s is None else self._ended_s
-        self._note_time_until(now_s)
-        if has_failed:
-            # No code of the user's has run since the error. emucoll has only waited to see if
-            # anybody handles it, so the job has ended before these samples.
-            now_s -= sum(sample.seconds for sample in self._unassigned)
-            self._unassigned.clear()
-        self._assign(is_progress=False)  # no further call will return
-        end_s = now_s
-        if self._computations:  # the job lasts until the last rank has finished computing
-            last = max(self._computations)
-            end_s = last.until_s
-            for computation in self._computations:
-                if computation.rank == last.rank:
-                    from_s = max(now_s, computation.from_s)
-                    activity = StackActivity(computation.stack, is_computation=True)
-                    self._seconds[activity] += computation.until_s - from_s
-        times = [TimeOfStack(*key, seconds) for key, seconds in self._seconds.items() if seconds]
-        return end_s - self._counts_from_s, times
-
-
 class CpuSampler:
     """Samples what this process does. Measuring each turn of a rank instead would count emucoll's
     own work for the rank, which is more than most programs do.
@@ -217,11 +45,11 @@ class CpuSampler:
     def __init__(
         self,
         on_computation: Callable[[Stack, float], None],
-        on_memory: Callable[[Stack, int, int], None],
+        on_memory: Callable[[Stack, int], None],
     ) -> None:
         """`on_computation` gets each sample of the user's own work, with its seconds. `on_memory`
-        is called now and then, with the stack of such work if there is any, the process's memory,
-        and its growth since the last call.
+        is called now and then, with the stack of such work if there is any, and the growth of
+        the process's memory since the last call.
         """
         self._on_computation, self._on_memory = on_computation, on_memory
         self._sampled_until_s = self._memory_read_s = thread_time()
@@ -256,7 +84,7 @@ class CpuSampler:
             before_bytes = self._rss_bytes
             self._rss_bytes = rss_bytes()
             self._memory_read_s = now_s
-            self._on_memory(working_stack, self._rss_bytes, self._rss_bytes - before_bytes)
+            self._on_memory(working_stack, self._rss_bytes - before_bytes)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -293,6 +121,31 @@ class CpuSampler:
         for stack, sample_s in self._recent:
             seconds[self.refined(stack)] += sample_s
         return max(seconds, key=seconds.__getitem__, default=())
+
+
+def find_busiest_ranks(
+    computed_s: Mapping[Stack, Mapping[int, float]], divide: Divide, n: int
+) -> list[BusiestRank]:
+    """Return the computation of each line in a job of `n` ranks, from that by stack and rank."""
+    stacks_s: dict[Line, Counter[Stack]] = defaultdict(Counter)
+    by_line: dict[Line, dict[int, float]] = defaultdict(lambda: defaultdict(float))
+    for charged, by_rank in computed_s.items():
+        for stack, share in divide(charged):
+            stacks_s[stack[-1]][stack] += share * sum(by_rank.values())  # type: ignore[assignment]
+            for rank, seconds in by_rank.items():
+                by_line[stack[-1]][rank] += share * seconds
+    busiest = []
+    for line, by_rank in by_line.items():
+        if not any(by_rank.values()):
+            continue
+        [(stack, _)] = stacks_s[line].most_common(1)
+        most_s, all_ranks_s = max(by_rank.values()), sum(by_rank.values())
+        # Of ranks that are about as busy, prefer one that can be found in a job of another size.
+        candidates = (*usual_ranks(n), max(by_rank, key=by_rank.__getitem__))
+        rank = next(rank for rank in candidates if by_rank.get(rank, 0.0) > _AS_BUSY * most_s)
+        is_alone = most_s > 0.9 * all_ranks_s
+        busiest.append(BusiestRank(stack, rank, most_s, is_alone, all_ranks_s, len(by_rank)))
+    return busiest
 
 
 def _at_line(stack: Stack, number: int) -> Stack:

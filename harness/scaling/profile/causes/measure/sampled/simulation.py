@@ -4,12 +4,12 @@ import random
 import signal
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
-from time import process_time, sleep
+from time import process_time
 from types import FrameType
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
 import msgspec
 import numpy as np
@@ -21,11 +21,9 @@ from emucoll.errors import Deadlock, EmucollError, OverLimit, TooManyEvents
 from emucoll.guard import Guard, stop_if_out_of_memory
 from emucoll.harness.exit_codes import exit_code_for_error
 from emucoll.harness.results.failures import error_from_exception
-from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.work import sum_work
 from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes, rss_bytes
-from emucoll.harness.runtime.ranks.program import ProgramRanks, describe_site
 from emucoll.harness.runtime.simulation.progress import describe_places
 from emucoll.harness.runtime.simulation.run import describe_store
 from emucoll.harness.runtime.simulation.strategy import is_vectorized
@@ -33,61 +31,48 @@ from emucoll.harness.runtime.simulation.times import count_work, time_allgather
 from emucoll.harness.runtime.simulation.vectorized_peers import VectorizedPeers
 from emucoll.harness.runtime.statement_marks import set_guard
 from emucoll.harness.runtime.validation import validate_run
+from emucoll.harness.scaling.profile.causes.measure.calls import COMPUTE, Call, Calls, Site
 from emucoll.harness.scaling.profile.causes.measure.key_writes import CollisionLog
-from emucoll.harness.scaling.profile.causes.measure.sampled.longest_chain import (
-    Computed,
-    longest_chain_s,
-)
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
+from emucoll.harness.scaling.profile.causes.measure.observation import (
     CLEAR_S,
-    BusiestRank,
+    NOTABLE_S,
+    SAMPLE_INTERVAL_S,
     Ending,
     MemoryOfRank,
     Observation,
     Request,
     SkippedStatement,
     Skipping,
-    Stack,
-    StackActivity,
     Status,
-    TimeOfStack,
-    is_retried,
 )
-from emucoll.harness.scaling.profile.causes.measure.sampled.running import (
-    KnowsRunningRank,
-    running_rank,
+from emucoll.harness.scaling.profile.causes.measure.observing import observe
+from emucoll.harness.scaling.profile.causes.measure.path_times import Step
+from emucoll.harness.scaling.profile.causes.measure.recorded_run import RecordedRun
+from emucoll.harness.scaling.profile.causes.measure.sampled.longest_chain import (
+    Computed,
+    longest_chain,
 )
-from emucoll.harness.scaling.profile.causes.measure.sampled.samplers import CpuSampler, Timeline
+from emucoll.harness.scaling.profile.causes.measure.sampled.samplers import (
+    CpuSampler,
+    find_busiest_ranks,
+)
 from emucoll.harness.scaling.profile.causes.measure.sampled.skip_search import find_skippable
 from emucoll.harness.scaling.profile.causes.measure.sampled.skipping import Skipper
+from emucoll.harness.scaling.profile.causes.measure.timeouts import Timeouts
 from emucoll.harness.scaling.profile.causes.users_lines import (
     Owner,
-    enclosing_loop,
-    line_of,
+    Stack,
     location_of,
     owner_of,
-    users_stack,
 )
 from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.resolved import resolve
-from emucoll.net.base import Channel
-from emucoll.programs import watchdog
-from emucoll.programs.calls import CallSite
-from emucoll.programs.green import current_thread
-from emucoll.programs.process import Shared
-from emucoll.rank import Job, Rank
-from emucoll.sim.causes.trail import Line
-from emucoll.sim.channel import VirtualChannel
-from emucoll.wire.tcpstore import Op
-from emucoll.wire.tcpstore import Request as StoreRequest
 
 STOP = signal.SIGUSR1
 """The signal with which the profile asks for what a run has shown so far."""
 ASK = signal.SIGURG
 """The signal with which it asks for a Status. A process that cannot answer yet ignores this one."""
-_SAMPLE_INTERVAL_S = 0.004
-_WAITING_POLL_S = 0.1
 _NOTICEABLE_TURN_S = 1.0
 _MIN_ALLOCATED_BYTES = 16 * 2**20
 """What the process must grow by between two readings, for one rank to be the cause."""
@@ -97,81 +82,19 @@ _MIN_SLOW_SHARE = 0.05
 """The share of that computation from which on a stack is slow."""
 _SEEDED_RANKS = 2
 """They skip nothing, like the first and the last rank. Each may compute for half a minute."""
-_Divide: TypeAlias = Callable[[Stack], list[tuple[Stack, float]]]
-"""Returns the stacks that have really taken the time of a charged one, each with its share."""
 
 
-@dataclass(kw_only=True, eq=False)
-class _SampledShared(Shared):
-    """Lets a rank's sampled computation pass as virtual time, so that it can lose a race, keep
-    others polling, or let their timeouts expire.
-    """
-
-    sampled_s: float = 0.0
-    """The computation of the present turn."""
-    timed_s: Callable[[], float] = lambda: 0.0
-    """Returns the time so far of a statement that is timed, and charged only at its end."""
-    on_turn: Callable[[], None] = lambda: None
-
-    def begin_turn(self, rank: Rank) -> None:
-        """See Shared."""
-        super().begin_turn(rank)
-        self.on_turn()
-
-    def ahead_s(self) -> float:
-        """See Shared."""
-        return self.sampled_s + self.timed_s()
-
-    def end_turn(self, rank: Rank) -> float:
-        """See Shared."""
-        super().end_turn(rank)
-        seconds, self.sampled_s = self.sampled_s, 0.0
-        return seconds
-
-
-class _Run(KnowsRunningRank):
+class _Run(RecordedRun):
     """A simulation that calls `on_end` before it cleans up."""
 
-    timeline: Timeline
-    skipper: Skipper
     on_first_fault: Callable[[], None]
     on_end: Callable[[], NoReturn]
-    shared: _SampledShared | None = None
-    batch_stacks: dict[tuple[int, Op, bytes], Stack]
-    """The calls whose batches are on their way to the store, by rank, operation and first key."""
-
-    def note_batch(self, rank: int, request: StoreRequest) -> None:
-        """See Trace.on_store_batch. The rank may have gone on by the time the store handles it."""
-        first_key = bytes(request.keys[0])  # a formation may pass a bytearray
-        self.batch_stacks[rank, request.op, first_key] = users_stack(sys._getframe())
-
-    def _charge_batch(self, channel: Channel, request: StoreRequest) -> None:
-        assert isinstance(channel, VirtualChannel)
-        cpu, rank = channel.network.cpu, channel.peer.network.number
-        from_s = max(self.loop.now, cpu.free_at)
-        super()._charge_batch(channel, request)
-        stack = self.batch_stacks.pop((rank, request.op, request.keys[0]), ())
-        self.timeline.add_batch(stack, from_s, cpu.free_at)
-
-    def _make_program(self, make_ranks: Callable[..., ProgramRanks], job: Job) -> ProgramRanks:
-        program = super()._make_program(partial(make_ranks, make_shared=_SampledShared), job)
-        assert isinstance(program.shared, _SampledShared)
-        self.shared = program.shared
-        self.shared.on_turn = self.timeline.watch
-        self.shared.timed_s = lambda: self.skipper.running_s
-        self.timeline.knows_turns = True
-        return program
 
     def before_fault(self) -> None:
-        """A profile of a recovery counts from the first fault."""
+        """See RecordedRun."""
         if self.outcome.recovery is not None and not self.outcome.recovery.faults:
-            self.timeline.forget()
             self.on_first_fault()
-
-    def _count_finished(self, rank: Rank) -> None:
-        super()._count_finished(rank)
-        if self.done == self.spec.nranks and self.shared is not None:
-            self.timeline.note_end()
+        super().before_fault()
 
     async def _run_all(self) -> None:
         await super()._run_all()
@@ -192,14 +115,13 @@ class SampledSimulation:
         send_status: Callable[[Status], None],
     ) -> None:
         self._request, self._report, self._send_status = request, report, send_status
-        self._is_watched = False
-        """Whether the profile has begun to follow this run, and would stop it if necessary."""
         self._is_in_handler = self._is_status_due = self._is_stopping = self._has_ended = False
         self._skipping = request.skipping
         self._sampler = CpuSampler(self._note_sample, self._note_memory)
         self._skipper = self._make_skipper()
         set_guard(self._skipper)
-        self._began_s = process_time()
+        self._began_s, self._began_bytes = process_time(), rss_bytes()
+        self._calls = Calls(request.spec, request.n)
         self._unskipped_s: dict[Stack, float] = defaultdict(float)
         """The computation of all ranks outside of the skipped statements."""
         self._skippable: dict[Stack, list[SkippedStatement]] = {}
@@ -208,8 +130,9 @@ class SampledSimulation:
         self._collisions = CollisionLog()
         self._computed_s: dict[Stack, dict[int, float]] = defaultdict(lambda: defaultdict(float))
         """By stack and rank."""
-        self._dry_run_turn = (0, 0.0)
-        """The rank that has computed last in the dry run of an AllGather, and for how long."""
+        self._charged_s: dict[Stack, float] = defaultdict(float)
+        self._held_back_s: dict[Stack, dict[int, float]] = defaultdict(lambda: defaultdict(float))
+        """The first samples of a stack, which take no virtual time unless more follow."""
         self._dry_run_charges: list[tuple[Computed, bool]] = []
         """What its ranks have computed, and whether that was timed instead of sampled."""
         self._script: Script | None = None
@@ -230,7 +153,10 @@ class SampledSimulation:
         )
 
     def _running_rank(self) -> int | None:
-        return running_rank(self._run, self._request.n)
+        if self._run is not None:
+            return self._run.running_rank()
+        dry_run = DryRun.current
+        return dry_run.running_rank if dry_run and dry_run.nranks == self._request.n else None
 
     def run(self) -> NoReturn:
         """Simulate the job with its computation, its timeouts and the limits of its cluster."""
@@ -238,7 +164,7 @@ class SampledSimulation:
         signal.signal(STOP, self._on_signal)
         signal.signal(ASK, self._on_signal)
         signal.signal(signal.SIGPROF, self._on_signal)
-        signal.setitimer(signal.ITIMER_PROF, _SAMPLE_INTERVAL_S, _SAMPLE_INTERVAL_S)
+        signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL_S, SAMPLE_INTERVAL_S)
         is_loaded = False
         try:
             cluster = find_cluster(profile.cluster, profile.target)
@@ -248,6 +174,8 @@ class SampledSimulation:
             )
             resolved = resolve(spec)
             is_loaded = True
+            DryRun.locate = self._calls.in_dry_run
+            self._began_s, self._began_bytes = process_time(), rss_bytes()
             with allow_long_turns(2 * self._request.max_cpu_s):
                 validate_run(resolved)
             setting = replace(setting_of(spec, cluster), limits=cluster.limits)
@@ -256,15 +184,15 @@ class SampledSimulation:
                     continue
                 if is_vectorized(spec, setting, gather):
                     self._script = gather.schedule.script(spec.nranks)
+                    self._remove_messages(self._script)
                 else:  # the ranks will run it again
                     self._computed_s.clear()
-            run = _Run(resolved, setting)
-            run.skipper = self._skipper
+            run = _Run(resolved, setting, self._calls, self._request.without)
+            run.timed_s = lambda: self._skipper.running_s
             run.on_first_fault = self._computed_s.clear
             run.trace.on_store_request = self._collisions.note
-            run.batch_stacks, run.trace.on_store_batch = {}, run.note_batch
             run.on_end = self._end_with_outcome
-            run.timeline = Timeline(run.loop, self._is_polling)
+            run.timeouts = None if self._request.n == profile.target else Timeouts()
             self._run = run
             run.run()
         except OverLimit:  # one rank has computed for twice the budget, or is blocked
@@ -277,11 +205,18 @@ class SampledSimulation:
             self.end(ending, error=error_from_exception(error), exit_code=exit_code)
         self._end_with_outcome()
 
+    def _remove_messages(self, script: Script) -> None:
+        """Empty the messages of the site that is to take no time, so that they are not sent."""
+        if (without := self._request.without) is not None:
+            calls = self._calls.by_label
+            for entry, label in zip(script.order, script.labels, strict=True):
+                if calls[label].site == without:
+                    script.sizes[max(entry, ~entry)] = 0
+
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """Take a sample. This interrupts the user's code, so no error may leave it."""
         self._is_stopping |= number == STOP
         self._is_status_due |= number == ASK
-        self._is_watched |= number != signal.SIGPROF  # the other signals come from the profile
         if self._has_ended or self._is_in_handler:
             return
         self._is_in_handler = True
@@ -306,47 +241,12 @@ class SampledSimulation:
             self._skipper.end_long_probe()
 
     def _status(self) -> Status:
-        run, busy = self._run, self._sampler.busiest_stack()
-        timed_s, is_skipping = self._skipper.running_s, bool(self._skipping.statements)
-        if run is None:
-            return Status(
-                turn_s=self._dry_run_turn[1] + timed_s, busy=busy, is_skipping=is_skipping
-            )
-        places = describe_places(run)
-        turn_s = timed_s + (0.0 if run.shared is None else run.shared.sampled_s)
-        if turn_s > _NOTICEABLE_TURN_S and busy:
+        if (run := self._run) is None:
+            return Status()
+        places, busy = describe_places(run), self._sampler.busiest_stack()
+        if run.ahead_s() > _NOTICEABLE_TURN_S and busy:
             places = f"rank {run.running_rank()} computes at {location_of(busy[-1])}, {places}"
-        return Status(
-            events=run.loop.events,
-            calls=self._calls(),
-            places=places,
-            turn_s=turn_s,
-            busy=busy,
-            rss_bytes=rss_bytes(),
-            is_skipping=is_skipping,
-        )
-
-    def _wait_until_watched(self) -> None:
-        """Spend nothing more until the profile knows from its small sizes whether that is worth it.
-        From then on, it stops the run if necessary.
-        """
-        if self._is_watched:
-            return
-        with watchdog.paused():
-            while not self._is_watched:
-                sleep(_WAITING_POLL_S)
-
-    def _sites(self) -> list[CallSite]:
-        return [] if self._run is None or self._run.shared is None else self._run.shared.calls.sites
-
-    def _calls(self) -> list[ProgramCall]:
-        return list(map(describe_site, self._sites()))
-
-    def _is_polling(self, frame: FrameType) -> bool:
-        thread = current_thread()
-        if thread is not None and not thread.is_main:  # such as a heartbeat
-            return True
-        return any(site.code is frame.f_code and is_retried(site) for site in self._sites())
+        return Status(events=run.loop.events, places=places)
 
     def _note_sample(self, stack: Stack, seconds: float) -> None:
         """Charge a sample of the user's own work, unless its statement is timed as a whole."""
@@ -369,8 +269,9 @@ class SampledSimulation:
         slow_s = {stack: self._unskipped_s[stack] for stack in self._skippable}
         skippable_s = sum(seconds for stack, seconds in slow_s.items() if self._skippable[stack])
         other_s = process_time() - self._began_s - sum(self._unskipped_s.values())
+        least_s = max(_MIN_SLOW_S, self._skipping.affordable_s)
         # Skipping gains little if most of the computation remains.
-        if skippable_s < max(_MIN_SLOW_S, other_s, sum(slow_s.values()) - skippable_s):
+        if skippable_s < max(least_s, other_s, sum(slow_s.values()) - skippable_s):
             return
         statements, ranks = list(self._skipping.statements), list(self._skipping.slow_ranks)
         for stack, seconds in slow_s.items():
@@ -396,27 +297,21 @@ class SampledSimulation:
             assert DryRun.current is not None
             computed = Computed(DryRun.current.operations, rank, stack, seconds)
             self._dry_run_charges.append((computed, is_timed))
-            if not is_timed:
-                last_rank, turn_s = self._dry_run_turn
-                self._dry_run_turn = rank, (turn_s + seconds if rank == last_rank else seconds)
             return
-        run.timeline.add_computation(rank, stack, seconds)
-        if run.shared is not None:
-            run.shared.sampled_s += seconds
-            if not is_timed and run.shared.sampled_s > self._request.long_turn_s:
-                self._wait_until_watched()
-        else:  # a formation goes on at once, but its messages queue behind this work
-            run.networks[rank].cpu.spend(run.loop.now, seconds)
+        held_back_s = self._held_back_s[stack]
+        held_back_s[rank] += seconds
+        # A sample stands for 4 ms, which may be longer than a whole small job takes.
+        if is_timed or self._charged_s[stack] + seconds > NOTABLE_S:
+            run.compute(rank, stack, held_back_s.pop(rank))
+        self._charged_s[stack] += seconds
 
-    def _note_memory(self, stack: Stack, used_bytes: int, growth_bytes: int) -> None:
+    def _note_memory(self, stack: Stack, growth_bytes: int) -> None:
         """Attribute a large change of memory to the running rank, and review the run."""
         rank = self._run.running_rank() if self._run is not None and stack else None
         if rank is not None and abs(growth_bytes) > _MIN_ALLOCATED_BYTES:
             self._allocated_bytes[rank][stack] += max(0, growth_bytes)
             self._held_bytes[rank] += growth_bytes
             self._peak_bytes[rank] = max(self._peak_bytes[rank], self._held_bytes[rank])
-        if used_bytes > self._request.soft_limit_bytes:
-            self._wait_until_watched()
         self._end_if_worth_skipping()
 
     def _end_with_outcome(self) -> NoReturn:
@@ -426,7 +321,9 @@ class SampledSimulation:
             self._review_skipping()
             work = sum_work(report.work for report in self._run.outcome.finished.values())
             # The number of polls depends on how long the sampled computation has taken.
-            is_steady = not any(site.retries or site.is_background for site in self._calls())
+            is_steady = not any(
+                call.retries or call.is_background for call in self._run.program_calls()
+            )
             self.end(
                 "finished",
                 counts=count_work(self._run.resolved, work) if is_steady else {},
@@ -441,21 +338,27 @@ class SampledSimulation:
         assert self._run is not None
         if self._script is None:
             return None
+        self._run.on_script = lambda times: None  # the job's critical path keeps its own times
         peers, starts_s = VectorizedPeers(self._run, tagged_apart=False), np.zeros(self._request.n)
         return float(peers.compute(self._run.plan.gathers[-1], starts_s).mean())
 
-    def _allgather_computation_s(self) -> dict[Stack, float]:
+    def _allgather_computation(self) -> list[Step]:
         """Return the computation of the dry run that the job has to wait for."""
         if self._script is None:
-            return {}
+            return []
         # A long chain would collect the single samples of thousands of ranks that compute briefly.
         clear = {s for s, by_rank in self._computed_s.items() if max(by_rank.values()) > CLEAR_S}
+        without = self._request.without
         computations = [
             computed
             for computed, is_timed in self._dry_run_charges
-            if is_timed or computed.stack in clear
+            if (is_timed or computed.stack in clear)
+            and Site(self._sampler.refined(computed.stack)[-1], COMPUTE) != without
         ]
-        return longest_chain_s(self._script, computations)
+        return [
+            Step(rank, Call(stack, COMPUTE), "computation", seconds)
+            for _, rank, stack, seconds in longest_chain(self._script, computations)
+        ]
 
     def _review_skipping(self) -> None:
         """Ask for another attempt if a run has finished, but may owe that to skipping."""
@@ -470,84 +373,40 @@ class SampledSimulation:
         """Report what the run has shown."""
         self._has_ended = True
         sys.settrace(None)
-        skipper = self._skipper
+        skipper, cpu_s = self._skipper, process_time()
         skipper.charge_unfinished()
-        timeline = None if self._run is None else self._run.timeline
-        reached_s, times = timeline.finish(ending == "failed") if timeline else (0.0, [])
-        if ending == "finished":
-            chain_s = self._allgather_computation_s()
-            times += [TimeOfStack(stack, True, seconds) for stack, seconds in chain_s.items()]
-            reached_s += sum(chain_s.values())
-        refined = self._sampler.refined
+        refined, run = self._sampler.refined, self._run
 
         def divide(stack: Stack) -> list[tuple[Stack, float]]:
             return [(refined(inner), share) for inner, share in skipper.divide(stack).items()]
 
-        retried = [line_of(site.code, site.line) for site in self._sites() if is_retried(site)]
+        observation = Observation(n=self._request.n, ending=ending)
+        if run is not None:
+            chain = self._allgather_computation() if ending == "finished" else []
+            observation = observe(run, ending, divide, chain)
+        busiest = find_busiest_ranks(self._computed_s, divide, self._request.n)
+        skipped = {inner[-1] for stack in skipper.stacks for inner, _ in divide(stack)}
         memory = None
         if self._peak_bytes:
             [(rank, peak_bytes)] = self._peak_bytes.most_common(1)
             [(stack, _)] = self._allocated_bytes[rank].most_common(1)
             memory = MemoryOfRank(rank, refined(stack), peak_bytes)
-        observation = Observation(
-            n=self._request.n,
-            ending=ending,
-            reached_s=reached_s,
-            times=_by_cause(times, divide, retried),
-            busy=_at_retried_call(self._sampler.busiest_stack(), retried),
-            busiest_ranks=_busiest_ranks(self._computed_s, divide),
+        observation = msgspec.structs.replace(
+            observation,
+            busy=self._sampler.busiest_stack(),
+            busiest_ranks=[each._replace(is_skipped=each.stack[-1] in skipped) for each in busiest],
             skipping=self._skipping,
             timed_ranks=skipper.timed_ranks,
             skipping_ranks=len(skipper.skipping_ranks),
+            whole_ranks=skipper.whole_ranks,
             skipped_s=skipper.skipped_s,
-            calls=self._calls(),
             collisions=self._collisions.collisions(has_finished=ending == "finished"),
             memory=memory,
             cpu_s=process_time(),
+            last_attempt_s=cpu_s - self._began_s,
+            grown_bytes=max(0, peak_rss_bytes() - self._began_bytes),
             peak_rss_bytes=peak_rss_bytes(),
             max_bytes=self._request.max_bytes,
             **fields,
         )
         self._report(observation)
-
-
-def _busiest_ranks(
-    computed_s: Mapping[Stack, Mapping[int, float]], divide: _Divide
-) -> list[BusiestRank]:
-    stacks: dict[Line, Stack] = {}
-    by_line: dict[Line, dict[int, float]] = defaultdict(lambda: defaultdict(float))
-    for charged, by_rank in computed_s.items():
-        for stack, share in divide(charged):
-            stacks.setdefault(stack[-1], stack)
-            for rank, seconds in by_rank.items():
-                by_line[stack[-1]][rank] += share * seconds
-    busiest = []
-    for line, by_rank in by_line.items():
-        rank = max(by_rank, key=by_rank.__getitem__)
-        all_ranks_s = sum(by_rank.values())
-        is_alone = by_rank[rank] > 0.9 * all_ranks_s
-        busiest.append(BusiestRank(stacks[line], rank, by_rank[rank], is_alone, all_ranks_s))
-    return busiest
-
-
-def _at_retried_call(stack: Stack, retried: list[Line]) -> Stack:
-    """Return the call that a loop tries again and again, in place of the loop's other lines. They
-    run so often only because that call fails.
-    """
-    for call in retried:
-        first, last = enclosing_loop(call) or (0, 0)
-        for depth, line in enumerate(stack):
-            if line.file == call.file and first <= line.number <= last:
-                return (*stack[:depth], call)
-    return stack
-
-
-def _by_cause(times: list[TimeOfStack], divide: _Divide, retried: list[Line]) -> list[TimeOfStack]:
-    """Return the sampled times at the lines that have caused them."""
-    seconds: dict[StackActivity, float] = defaultdict(float)
-    for time in times:
-        for inner, share in divide(time.stack) if time.is_computation else [(time.stack, 1.0)]:
-            stack = _at_retried_call(inner, retried)
-            is_computation = time.is_computation and stack[-1] not in retried
-            seconds[StackActivity(stack, is_computation)] += share * time.seconds
-    return [TimeOfStack(*key, value) for key, value in seconds.items()]

@@ -16,6 +16,7 @@ from types import FrameType
 from typing import NamedTuple
 
 from emucoll.harness.runtime.statements import Function, Statement, name_of
+from emucoll.harness.scaling.profile.causes.measure.observation import SkippedStatement
 from emucoll.harness.scaling.profile.causes.measure.sampled.effects import (
     UNKNOWN,
     Effects,
@@ -25,7 +26,6 @@ from emucoll.harness.scaling.profile.causes.measure.sampled.effects import (
     parse,
     variables_of,
 )
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import SkippedStatement
 from emucoll.harness.scaling.profile.causes.users_lines import (
     Owner,
     owner_of,

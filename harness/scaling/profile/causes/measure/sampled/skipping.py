@@ -15,11 +15,10 @@ from enum import Enum, auto
 from time import thread_time
 from types import FrameType
 
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
+from emucoll.harness.scaling.profile.causes.measure.observation import (
     SkippedStatement,
-    Stack,
 )
-from emucoll.harness.scaling.profile.causes.users_lines import users_stack
+from emucoll.harness.scaling.profile.causes.users_lines import Stack, users_stack
 
 _PROBE_S = 0.3
 """The CPU time after which a probed rank is compared with the others. It is long enough for cold
@@ -125,6 +124,16 @@ class Skipper:
     def timed_ranks(self) -> list[int]:
         """The ranks that have executed all statements that they have reached."""
         return sorted(self._ranks.keys() - self.skipping_ranks)
+
+    @property
+    def stacks(self) -> list[Stack]:
+        """The stacks that are charged for the statements."""
+        return [timings.stack for timings in self._timings if timings.stack]
+
+    @property
+    def whole_ranks(self) -> int:
+        """The number of ranks that have executed them without being only probed."""
+        return sum(state.role is _Role.TIMED for state in self._ranks.values())
 
     def ranks_at_untimed(self) -> list[int]:
         """Return a rank for each statement that all ranks have skipped which came to it."""

@@ -1,4 +1,4 @@
-"""Times the lines of a few ranks in a large job, and ends as soon as they have executed them.
+"""Samples a few ranks of a large job, and ends as soon as they have executed some lines.
 
 These ranks start first, so they usually reach each line before the others have spent time on it.
 This happens in a new process, since copying large buffers is several times faster in one whose
@@ -6,94 +6,186 @@ allocator has kept memory from earlier simulations.
 """
 
 import signal
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-from functools import partial
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from time import process_time
+from types import FrameType
 from typing import NoReturn
 
 import msgspec
 
 from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.single_rank import run_single_rank
+from emucoll.guard import Guard
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
-from emucoll.harness.runtime.ranks.program import ProgramRanks
 from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
-from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.scaling.profile.causes.measure.meters import Meter, TimeMeter
-from emucoll.harness.scaling.profile.causes.measure.sampled.observation import (
+from emucoll.harness.scaling.profile.causes.measure.metered_run import MeteredRun
+from emucoll.harness.scaling.profile.causes.measure.observation import (
+    SAMPLE_INTERVAL_S,
     Ending,
     Observation,
     Request,
-    WantedLine,
+    Timing,
+)
+from emucoll.harness.scaling.profile.causes.measure.sampled.samplers import (
+    CpuSampler,
+    find_busiest_ranks,
 )
 from emucoll.harness.scaling.profile.causes.measure.sampled.simulation import STOP
-from emucoll.harness.scaling.profile.causes.measure.task_turns import TaskTurns
+from emucoll.harness.scaling.profile.causes.users_lines import Line, Stack, loops_around, spans
 from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.scaling.profile.spec import NO_ALLGATHER, ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.resolved import resolve
 from emucoll.loading import is_path
-from emucoll.programs.process import Shared
-from emucoll.rank import Job, Rank
+from emucoll.rank import Rank
 
 _HEAD_START_S = 0.01
 """Far longer than a connection and a few requests take, and far shorter than any timeout."""
 
 
-class _WantedLinesMeter(TimeMeter):
-    """Ends the run once each wanted line has been executed often enough by one of its ranks."""
+class _RankIsDone(BaseException):
+    """Ends the AllGather of one rank."""
+
+
+def may_come_again(stack: Stack, call_stacks: Sequence[Stack]) -> bool:
+    """Return whether a loop around a computation also contains one of these calls."""
+    return any(
+        spans(loop, call[depth])
+        for depth, line in enumerate(stack)
+        for loop in loops_around(line)
+        for call in call_stacks
+        if call[:depth] == stack[:depth] and len(call) > depth and call[depth].file == line.file
+    )
+
+
+class TimedRanks:
+    """Times the ranks of a request, and hands what they have computed to `report`."""
 
     def __init__(
-        self, wanted: list[WantedLine], ranks: set[int], end_run: Callable[[Ending], NoReturn]
+        self, request: Request, timing: Timing, report: Callable[[Observation], NoReturn]
     ) -> None:
-        super().__init__(ranks)
-        self._wanted, self._end_run = wanted, end_run
+        self._request, self._timing, self._report = request, timing, report
+        self._sampler = CpuSampler(self._note_sample, lambda *_: None)
+        self._computed_s: dict[Stack, dict[int, float]] = defaultdict(lambda: defaultdict(float))
+        self._rank: int | None = None
+        self._in_turn: set[Stack] = set()
+        self._done: dict[Line, set[int]] = defaultdict(set)
+        """The ranks that have no more to compute at each line."""
+        self._is_in_handler = self._is_in_allgather = False
+
+    def run(self) -> NoReturn:
+        """Run the user's code until the lines are timed."""
+        for number in (STOP, signal.SIGPROF):
+            signal.signal(number, self._on_signal)
+        signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL_S, SAMPLE_INTERVAL_S)
+        spec, n = self._request.spec, self._request.n
+        try:
+            if not spec.workload.forms_ring:
+                self._simulate(spec)
+            elif is_path(spec.formation or ""):
+                self._simulate(
+                    msgspec.structs.replace(spec, allgather=NO_ALLGATHER, record_bytes=None)
+                )
+            self._is_in_allgather = True
+            for gather in resolve(spec.virtual_run_spec(n)).plan.gathers:
+                for rank in self._timing.ranks if gather.is_coroutine else ():
+                    assert isinstance(gather.schedule, CoroutineAllGather)
+                    with pause_gc(), suppress(_RankIsDone):
+                        run_single_rank(gather.schedule, rank, n, self)
+                        self.note_return(rank)
+        except Exception:  # only the runs of whole jobs report failures
+            self.end("failed")
+        self.end("finished")
+
+    def _simulate(self, spec: ProfileSpec) -> None:
+        if _HeadStartRun(spec, self._request.n, self, set(self._timing.ranks)).run().trouble:
+            self.end("failed")
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if number == STOP:
+            self.end("stopped")
+        if not self._is_in_handler:
+            self._is_in_handler = True
+            self._sampler.sample(frame)
+            assert Guard.current is not None
+            Guard.current.sample(frame)  # this handler has replaced the guard's own
+            self._is_in_handler = False
+
+    def _note_sample(self, stack: Stack, seconds: float) -> None:
+        if self._rank is not None:
+            self._computed_s[stack][self._rank] += seconds
+            self._in_turn.add(stack)
+
+    def _have_done_lines(self, ranks: Sequence[int] = ()) -> bool:
+        """Return whether each line is done by some rank, and by all of these."""
+        done = [self._done[line] for line in self._timing.lines]
+        return bool(done) and all(each and each.issuperset(ranks) for each in done)
+
+    def begin_turn(self, rank: int) -> None:
+        """See Meter. Another rank gets its turn only when the chosen ones have to wait."""
+        if rank not in self._timing.ranks and self._have_done_lines():
+            self.end("finished")
+        self._rank = rank
 
     def end_turn(self) -> None:
         """See Meter."""
-        was_watching = self._trace is not None
-        super().end_turn()
-        if was_watching and all(map(self._has_seen, self._wanted)):
-            self._end_run("finished")
-        if self.unfinished:  # a rank has executed more lines than the meter counts
-            self._end_run("stopped")
+        rank, self._rank = self._rank, None
+        if rank is None or not self._in_turn:
+            return
+        stacks, self._in_turn = self._in_turn, set()
+        with self._sampler.paused():
+            for stack in stacks:
+                if not may_come_again(stack, self._timing.call_stacks):
+                    self._done[self._sampler.refined(stack)[-1]].add(rank)
+        if self._is_in_allgather and self._have_done_lines([rank]):
+            raise _RankIsDone
+        if self._have_done_lines(self._timing.ranks):
+            self.end("finished")
 
-    def _has_seen(self, wanted: WantedLine) -> bool:
-        return any(wanted.is_done(self.use_of(rank, wanted.line)) for rank in wanted.ranks)
+    def note_return(self, rank: int) -> None:
+        """Note that a rank is done with all that it has computed."""
+        for stack, by_rank in list(self._computed_s.items()):
+            if rank in by_rank:
+                self._done[self._sampler.refined(stack)[-1]].add(rank)
+
+    def forget_rank(self, rank: int) -> None:
+        """See TurnObserver."""
+        for by_rank in self._computed_s.values():
+            by_rank.pop(rank, None)
+
+    def end(self, ending: Ending) -> NoReturn:
+        """Report what the ranks have computed."""
+        for number in (STOP, signal.SIGPROF):
+            signal.signal(number, signal.SIG_IGN)
+        sys.settrace(None)
+        if ending == "out-of-memory":  # its page faults say nothing about a rank on its own host
+            self._computed_s.clear()
+        refined, n = self._sampler.refined, self._request.n
+        busiest = [
+            each._replace(is_complete=bool(self._done[each.stack[-1]]))
+            for each in find_busiest_ranks(self._computed_s, lambda stack: [(refined(stack), 1)], n)
+        ]
+        self._report(
+            Observation(
+                n=n, ending=ending, kind="timing", busiest_ranks=busiest, cpu_s=process_time()
+            )
+        )
 
 
-@dataclass(kw_only=True, eq=False)
-class _MeteredShared(Shared):
-    meter: Meter
+class _HeadStartRun(MeteredRun):
+    """A simulation of a program or a formation, in which some ranks start first."""
 
-    def begin_turn(self, rank: Rank) -> None:
-        """See Shared."""
-        super().begin_turn(rank)
-        self.meter.begin_turn(rank.rank)
-
-    def end_turn(self, rank: Rank) -> float:
-        """See Shared."""
-        self.meter.end_turn()
-        return super().end_turn(rank)
-
-
-class _MeteredRun(VirtualRun):
-    """A simulation of a program or a formation, in which some ranks have a head start."""
-
-    def __init__(self, profile: ProfileSpec, n: int, meter: Meter, first_ranks: set[int]) -> None:
+    def __init__(self, profile: ProfileSpec, n: int, timer: TimedRanks, first: set[int]) -> None:
         spec = profile.virtual_run_spec(n)
         spec = msgspec.structs.replace(spec, charge_cpu=False, start_skew=None)
         setting = setting_of(spec, find_cluster(profile.cluster, profile.target))
-        super().__init__(resolve(spec), replace(setting, times_only=False))
-        self._meter, self._first_ranks = meter, first_ranks
-        self._turns: TaskTurns | None = None
-        if profile.workload.forms_ring:
-            self._turns = TaskTurns(self.loop, meter.begin_turn, lambda _: meter.end_turn())
-
-    def _make_program(self, make_ranks: Callable[..., ProgramRanks], job: Job) -> ProgramRanks:
-        make_shared = partial(_MeteredShared, meter=self._meter)
-        return super()._make_program(partial(make_ranks, make_shared=make_shared), job)
+        super().__init__(resolve(spec), replace(setting, times_only=False), timer)
+        self._timer, self._first_ranks, self._running_first = timer, first, set(first)
+        self._is_last_part = not profile.workload.forms_ring or profile.allgather == NO_ALLGATHER
 
     async def _run_rank(self, rank: Rank, initialization: VectorizedInitialization) -> None:
         if rank.rank not in self._first_ranks:
@@ -102,36 +194,11 @@ class _MeteredRun(VirtualRun):
             on_host = self.resolved.extent.host_map.beside(rank.rank)
             is_needed = not self._first_ranks.isdisjoint((*neighbours, *on_host))
             await self.world.clock.sleep(_HEAD_START_S if is_needed else 2 * _HEAD_START_S)
-        running = super()._run_rank(rank, initialization)
-        await (running if self._turns is None else self._turns.of_rank(rank.rank, running))
+        await super()._run_rank(rank, initialization)
 
-
-def time_ranks(request: Request, report: Callable[[Observation], NoReturn]) -> NoReturn:
-    """Run the user's code until the request's lines are timed, and hand them to `report`."""
-    spec, began_s = request.spec, process_time()
-    ranks = {rank for wanted in request.wanted_lines for rank in wanted.ranks}
-
-    def end(ending: Ending) -> NoReturn:
-        signal.signal(STOP, signal.SIG_IGN)
-        cpu_s = process_time() - began_s
-        report(Observation(n=request.n, ending=ending, line_uses=meter.uses(), cpu_s=cpu_s))
-
-    meter = _WantedLinesMeter(request.wanted_lines, ranks, end)
-    signal.signal(STOP, lambda *_: end("stopped"))
-    try:
-        _MeteredRun(spec, min(spec.n), Meter(), set()).run()  # this pays for imports and caches
-        began_s = process_time()
-        if not spec.workload.forms_ring or is_path(spec.formation or ""):
-            alone = spec
-            if spec.workload.forms_ring:
-                alone = msgspec.structs.replace(spec, allgather=NO_ALLGATHER, record_bytes=None)
-            if _MeteredRun(alone, request.n, meter, ranks).run().trouble is not None:
-                end("failed")
-        for gather in resolve(spec.virtual_run_spec(request.n)).plan.gathers:
-            if isinstance(gather.schedule, CoroutineAllGather):
-                with pause_gc():
-                    for rank in sorted(ranks):
-                        run_single_rank(gather.schedule, rank, request.n, meter)
-    except Exception:  # the run of the target reports failures, and this one only measures
-        end("failed")
-    end("finished")
+    def _count_finished(self, rank: Rank) -> None:
+        super()._count_finished(rank)
+        self._timer.note_return(rank.rank)
+        self._running_first.discard(rank.rank)
+        if self._is_last_part and not self._running_first:
+            self._timer.end("finished")

@@ -1,45 +1,43 @@
-"""The messages between a profile and the process of a sampled run."""
+"""What a run shows, and the other messages between a profile and the process of a run."""
 
-from collections import defaultdict
+from collections.abc import Callable
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunError, StoreContent
+from emucoll.harness.scaling.profile.causes.measure.calls import COMPUTE, Call, Site
 from emucoll.harness.scaling.profile.causes.measure.key_writes import Collision
-from emucoll.harness.scaling.profile.causes.measure.meters import LineUse
+from emucoll.harness.scaling.profile.causes.measure.path_times import Cause, CauseTime
+from emucoll.harness.scaling.profile.causes.measure.timeouts import Wait
+from emucoll.harness.scaling.profile.causes.users_lines import Line, Stack
+from emucoll.harness.scaling.profile.schema import PathSegment
 from emucoll.harness.scaling.profile.spec import ProfileSpec
-from emucoll.programs.calls import CallSite
-from emucoll.sim.causes.trail import Line
 
-Stack: TypeAlias = tuple[Line, ...]
-"""Lines of the user's code, the outermost first."""
 Ending: TypeAlias = Literal[
     "finished", "failed", "stopped", "out-of-memory", "refused", "try-again"
 ]
 """How a run has ended. It is `refused` for another limit of emucoll than time and memory. With
 `try-again`, its `skipping` is meant for another attempt.
 """
+Divide: TypeAlias = Callable[[Stack], list[tuple[Stack, float]]]
+"""Returns the stacks that have really taken the time of a sampled one, each with its share."""
+SAMPLE_INTERVAL_S = 0.004
 CLEAR_S = 0.1
 """A rank's time at a line from which on it has enough samples, namely 25."""
-_NOTABLE_S = 0.02
+NOTABLE_S = 0.02
 """More than the few samples that any line may get by chance."""
-_MIN_COUNT_SHARE = 0.97
-"""A count that is no polynomial is fitted, and may be a little too high."""
 
 
-class WantedLine(NamedTuple):
-    """A line that is to be timed in one of some ranks."""
+class Timing(NamedTuple):
+    """What a run is to time on a few ranks."""
 
-    line: Line
-    executions: float
-    """How often such a rank is expected to execute it."""
     ranks: list[int]
-
-    def is_done(self, use: LineUse | None) -> bool:
-        """Return whether a rank has executed the line as often as it will."""
-        return use is not None and use.count >= _MIN_COUNT_SHARE * self.executions
+    lines: list[Line]
+    """The run ends when these are done. Without any, it looks for lines that compute."""
+    call_stacks: list[Stack]
+    """The calls that communicate. A loop around one of them may come to its lines again."""
 
 
 class SkippedStatement(NamedTuple):
@@ -61,6 +59,8 @@ class Skipping(msgspec.Struct, frozen=True, kw_only=True):
     """Those that can be skipped."""
     slow_ranks: list[int] = []
     """The ranks that have to execute them, since no other rank may take as long."""
+    affordable_s: float = 0.0
+    """The computation of all ranks up to which nothing is skipped, since it is known to fit."""
     is_final: bool = False
     """Whether the run is to go on whatever else proves slow."""
 
@@ -74,38 +74,13 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     max_bytes: int
     search_path: list[str]
     """The folders with the user's modules."""
-    wanted_lines: list[WantedLine] = []
-    """If there are any, the run only times these lines, and is not sampled."""
+    timing: Timing | None = None
+    """If it is given, the run only times some ranks."""
+    without: Site | None = None
+    """A site whose sleeps, computation and messages take no time."""
     skipping: Skipping = Skipping()
     unshared_globals: tuple[str, ...] = ()
     """See Spec."""
-
-    @property
-    def long_turn_s(self) -> float:
-        """The computation without a pause after which a line has usually shown enough."""
-        return self.max_cpu_s / 4
-
-    @property
-    def soft_limit_bytes(self) -> int:
-        """The memory above which a run goes on only if it is predicted to fit. A third of the usual
-        limit is 2.7 GiB, and 98,304 ranks without data of their own need about 2 GiB.
-        """
-        return self.max_bytes // 3
-
-
-class StackActivity(NamedTuple):
-    """Computing or waiting at one call stack. Samples are added up by this."""
-
-    stack: Stack
-    is_computation: bool
-
-
-class TimeOfStack(NamedTuple):
-    """The virtual time that a job has spent at one call stack."""
-
-    stack: Stack
-    is_computation: bool
-    seconds: float
 
 
 class BusiestRank(NamedTuple):
@@ -117,6 +92,12 @@ class BusiestRank(NamedTuple):
     is_alone: bool
     """Whether nearly all computation at that line is this rank's."""
     all_ranks_s: float = 0.0
+    ranks: int = 1
+    """The number of ranks that have a sample there."""
+    is_skipped: bool = False
+    """Whether most ranks were only charged their time."""
+    is_complete: bool = True
+    """False if the run has ended while a rank might still have had more to do there."""
 
 
 class MemoryOfRank(NamedTuple):
@@ -131,28 +112,27 @@ class Status(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """How far a run is. It is sent whenever the profile asks, and the run goes on."""
 
     events: int = 0
-    calls: list[ProgramCall] = []
     places: str = ""
     """Where the ranks are, in words."""
-    turn_s: float = 0.0
-    """For how long the running rank has computed without a pause; 0 in a formation."""
-    busy: Stack = ()
-    """See Observation."""
-    rss_bytes: int = 0
-    is_skipping: bool = False
 
 
 class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """What a sampled run has shown."""
+    """What a run has shown."""
 
     n: int
     ending: Ending
+    kind: Literal["small", "sampled", "timing"] = "sampled"
+    """A timing has only the computation of a few ranks, and a small job has none."""
     error: RunError | None = None
     exit_code: int = 0
     reached_s: float = 0.0
     """The virtual time at the end. For a run that has finished, it is the job's total time."""
-    times: list[TimeOfStack] = []
-    """These add up to `reached_s`, except for time in which no code of the user's was waiting."""
+    causes: list[CauseTime] = []
+    """The critical path by line, which adds up to `reached_s`."""
+    path: list[PathSegment] = []
+    made_calls: list[Call] = []
+    """All calls that communicate or wait."""
+    waits: list[Wait] = []
     busy: Stack = ()
     """Where the simulation has lately spent most of this machine's time."""
     busiest_ranks: list[BusiestRank] = []
@@ -161,6 +141,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The ranks that have executed the skipped statements."""
     skipping_ranks: int = 0
     """The number of ranks that have not."""
+    whole_ranks: int = 0
+    """The number of ranks that had to execute them however long that takes."""
     skipped_s: float = 0.0
     """The CPU time that they have saved."""
     calls: list[ProgramCall] = []
@@ -173,9 +155,16 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     memory: MemoryOfRank | None = None
     executed_statements: list[tuple[str, int]] = []
     """The file and the line of each statement that `branches` has marked, and that has run."""
-    line_uses: dict[int, list[LineUse]] = {}
-    """The lines of the ranks that were timed, if the request has wanted any."""
+    work: float = 0.0
+    """The simulation's own work, in events. Unlike its CPU time, this has no noise."""
+    messages: int = 0
+    """The messages of the user's AllGather."""
     cpu_s: float = 0.0
+    """The CPU time of the run on this machine, with its earlier attempts."""
+    last_attempt_s: float = 0.0
+    """That of the last attempt, after its process had started."""
+    grown_bytes: int = 0
+    """The memory that the process has gained in that time."""
     peak_rss_bytes: int = 0
     max_bytes: int = 0
     """The memory that the run was allowed."""
@@ -185,20 +174,26 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         """Whether all ranks have returned."""
         return self.ending == "finished"
 
+    @property
+    def executed_s(self) -> float:
+        """The CPU time of the last attempt that the user's own code has taken."""
+        return max(0.0, sum(each.all_ranks_s for each in self.busiest_ranks) - self.skipped_s)
+
+    def seconds_of(self, cause: Cause) -> float:
+        """Return the time of a cause on the critical path."""
+        return sum(time.seconds for time in self.causes if time.cause == cause)
+
+    def is_serial(self, line: Line) -> bool:
+        """Return whether ranks compute at a line one after another."""
+        computed = self.computation_at(line)
+        on_path_s = self.seconds_of(Cause(Site(line, COMPUTE), "computation"))
+        return computed is not None and on_path_s > 2 * computed.seconds
+
     def computes_at(self, stack: Stack) -> bool:
         """Return whether a rank has computed for a notable time at the end of a stack."""
         here = (busiest for busiest in self.busiest_ranks if busiest.stack[-1:] == stack[-1:])
-        return any(busiest.seconds > _NOTABLE_S for busiest in here)
+        return any(busiest.seconds > NOTABLE_S for busiest in here)
 
-    def seconds_by_line(self, is_computation: bool) -> dict[Line, float]:
-        """Return the waiting or the computation by innermost line."""
-        seconds: dict[Line, float] = defaultdict(float)
-        for time in self.times:
-            if time.is_computation == is_computation:
-                seconds[time.stack[-1]] += time.seconds
-        return dict(seconds)
-
-
-def is_retried(site: CallSite | ProgramCall) -> bool:
-    """Return whether a good part of the calls at a line came too early or lost a race."""
-    return 5 * site.retries > site.calls
+    def computation_at(self, line: Line) -> BusiestRank | None:
+        """Return what the ranks have computed at a line, if it has samples."""
+        return next((each for each in self.busiest_ranks if each.stack[-1] == line), None)

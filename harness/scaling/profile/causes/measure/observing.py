@@ -1,0 +1,131 @@
+"""Reads what a recorded run has shown."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+
+from emucoll.harness.runtime.ranks.state import START_SKEW
+from emucoll.harness.scaling.profile.causes.measure.calls import COMPUTE, Call, Kind, Site
+from emucoll.harness.scaling.profile.causes.measure.observation import Divide, Ending, Observation
+from emucoll.harness.scaling.profile.causes.measure.path_times import Step, sum_by_cause
+from emucoll.harness.scaling.profile.causes.measure.recorded_run import RecordedRun
+from emucoll.harness.scaling.profile.critical_path import merge_short_segments
+from emucoll.harness.scaling.profile.phases import FORM, LOOK_UP
+from emucoll.harness.scaling.profile.schema import PathSegment
+from emucoll.plans.steps import ADDRESSES
+from emucoll.sim.path import Piece, What
+
+_MESSAGES_IN_QUEUE = 4
+"""A device that is busy for longer than so many messages take has a queue. Less is a part of a
+round trip.
+"""
+_BYTES_PER_EVENT = 4000
+"""Copying so many bytes takes the simulation about as long as one event."""
+_KINDS: dict[What, Kind] = {"sleep": "sleep", "syn-retry": "backlog"}
+_PATH_ACTIVITIES: dict[Kind, str] = {
+    "store-bytes": "bytes",
+    "bytes": "bytes",
+    "latency": "latency",
+    "backlog": "syn-retry",
+    "sleep": "sleep",
+}
+"""The names that a result's critical path has for the kinds of time. All others are `cpu`."""
+
+
+def observe(
+    run: RecordedRun,
+    ending: Ending,
+    divide: Divide = lambda stack: [(stack, 1.0)],
+    allgather_computation: Iterable[Step] = (),
+) -> Observation:
+    """Return the critical path and the counts of a run. `allgather_computation` is added to it."""
+    steps = list(_at_real_lines([*_steps(run), *allgather_computation], divide))
+    calls, only_ranks = run.calls.by_label, dict[Site, int | None]()
+    for label, only_rank in run.calls.only_ranks.items():
+        if only_ranks.setdefault(calls[label].site, only_rank) != only_rank:
+            only_ranks[calls[label].site] = None
+    polls = {calls[label].site for label in run.path.polls if label in calls}
+    messages = 0 if run.script_times is None else len(run.script_times.script.senders)
+    sent_bytes = 0 if messages else sum(each.counters.bytes_sent for each in run.world.networks)
+    return Observation(
+        n=run.spec.nranks,
+        ending=ending,
+        reached_s=sum(step.seconds for step in steps),
+        causes=sum_by_cause(steps, polls, only_ranks),
+        path=merge_short_segments(_segments(run, steps)),
+        made_calls=[calls[label] for label in run.calls.only_ranks],
+        waits=[] if run.timeouts is None else list(run.timeouts.by_site.values()),
+        calls=run.program_calls(),
+        work=run.spec.nranks + run.loop.events + 2 * messages + sent_bytes / _BYTES_PER_EVENT,
+        messages=messages,
+    )
+
+
+def _merged_pieces(last: Piece | None) -> list[Piece]:
+    """Return the pieces of a chain in their order, with each stretch of the same work as one."""
+    pieces: list[Piece] = []
+    while last is not None:
+        if not (pieces and last.what != "sleep" and last[2:] == pieces[-1][2:]):
+            pieces.append(last)
+        last = last.before
+    return pieces[::-1]
+
+
+def _steps(run: RecordedRun) -> Iterator[Step]:
+    calls, from_s = run.calls, run.counts_from_s
+    costs = run.world.costs
+    queue_s = _MESSAGES_IN_QUEUE * (costs.send_s + max(costs.recv_s, costs.store_read_s or 0.0))
+    for _, until_s, process, phase, what in _merged_pieces(run.last_piece()):
+        if until_s <= from_s:
+            continue
+        rank = process if process < run.spec.nranks else None
+        kind = _KINDS.get(what, "latency")
+        if what in ("cpu", "bytes") and until_s - from_s > queue_s:
+            kind = _queue_kind(run.name_of(process), is_cpu=what == "cpu")
+        parts: Iterable[tuple[float, str]]
+        if what == "steps" or phase not in calls.by_label:  # it was computed for all ranks at once
+            operation = LOOK_UP if what == "steps" or phase == ADDRESSES else FORM
+            parts = [(until_s, calls.of_emucoll(START_SKEW if phase == START_SKEW else operation))]
+        elif what == "cpu":
+            parts = run.path.work_between(process, from_s, until_s)
+        else:
+            parts = [(until_s, phase)]
+        for end_s, label in parts:
+            call = calls.by_label[label]
+            yield Step(rank, call, call.work or kind, end_s - from_s)
+            from_s = end_s
+
+
+def _queue_kind(name: str, is_cpu: bool) -> Kind:
+    if name == "store":
+        return "store-cpu" if is_cpu else "store-bytes"
+    if name.startswith("rank"):
+        return "cpu" if is_cpu else "bytes"
+    return "root-cpu"
+
+
+def _at_real_lines(steps: Iterable[Step], divide: Divide) -> Iterator[Step]:
+    for step in steps:
+        if step.kind != "computation":
+            yield step
+            continue
+        for stack, share in divide(step.call.stack):
+            yield Step(step.rank, Call(stack, COMPUTE), step.kind, share * step.seconds)
+
+
+def _segments(run: RecordedRun, steps: Sequence[Step]) -> list[PathSegment]:
+    """Return the path in segments of one process and phase."""
+
+    def describe(step: Step) -> tuple[str, str, str]:
+        server = "root" if run.store is None else "store"
+        who = server if step.rank is None else f"rank {step.rank}"
+        phase = run.calls.code.phase_of(step.call.operation)
+        return who, phase, _PATH_ACTIVITIES.get(step.kind, "cpu")
+
+    segments, from_s = [], 0.0
+    for (who, phase, what), same in groupby(steps, key=describe):
+        until_s = from_s + sum(step.seconds for step in same)
+        segments.append(
+            PathSegment(who=who, phase=phase, what=what, from_s=from_s, until_s=until_s)
+        )
+        from_s = until_s
+    return segments

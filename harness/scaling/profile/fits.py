@@ -1,0 +1,52 @@
+"""Finds the growth of a line's time from the largest runs. This module is pure."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from emucoll.harness.results.analysis.curves import (
+    LINEAR,
+    Curve,
+    Order,
+    as_guess,
+    exponent_between,
+    term,
+)
+from emucoll.harness.results.analysis.growth import CPU_TIME, Noise, fit_growth
+from emucoll.harness.results.analysis.growth_models import MIN_POINTS
+
+_WAITING_NOISE = Noise(systematic=0.03, unrepeated=0.0, drift=0.05, min_sizes=MIN_POINTS)
+"""A simulation has no noise, but its last group of ranks may be partly filled."""
+_EXACT_SIZES = 5
+_WHOLE_POWER = 0.15
+"""How close to a whole number an exponent has to be to get that name."""
+
+
+def fit_largest(seconds: Mapping[int, float], target: int, is_measured: bool) -> Curve:
+    """Return the one growth of a time. Earlier sizes are left out, since the code may behave
+    differently once its groups are full.
+    """
+
+    def fit(count: int, noise: Noise | None) -> Curve:
+        largest = {n: seconds[n] for n in sorted(seconds)[-count:]}
+        return replace(fit_growth(largest, noise, target), alternatives={})
+
+    if is_measured:
+        return fit(MIN_POINTS, CPU_TIME)
+    longer, shorter = fit(_EXACT_SIZES, None), fit(MIN_POINTS, _WAITING_NOISE)
+    low, value, high, is_supported = longer.estimate(target)
+    rough = shorter.estimate(target)
+    # Three sizes cannot tell a fractional power from a sum of two whole ones, but more can.
+    settles = not rough.is_supported and rough.low <= value <= rough.high
+    return longer if is_supported and (low == high or settles) else shorter
+
+
+def growth_at_end(seconds: Mapping[int, float]) -> Curve:
+    """Return how a time has grown between the two largest sizes. It need not be extrapolated, and
+    no formula would fit more sizes where a group fills up or a cache ends.
+    """
+    *earlier, (n, last_s) = sorted(seconds.items())
+    if not earlier or not earlier[-1][1] or not last_s:
+        return replace(as_guess(term(last_s / n, LINEAR)), exponent=None)
+    slope = max(0.0, exponent_between(*earlier[-1], n, last_s))
+    order = Order(round(slope) if abs(slope - round(slope)) < _WHOLE_POWER else round(slope, 1))
+    return term(last_s / order.at(n), order, spread=2.0)
