@@ -431,12 +431,14 @@ class VirtualListener(Pollable):
             self.waiting = None
         network.counters.accepts += 1
         network.hold(channel)
-        costs = network.costs
         if network.world.path is not None:
             network.world.path.work_for(channel)
-        if costs.accept_s:
-            await sleep_until(network.loop, network.cpu.spend(network.loop.now, costs.accept_s))
+        if accept_s := self._accept_s(channel):
+            await sleep_until(network.loop, network.cpu.spend(network.loop.now, accept_s))
         return channel
+
+    def _accept_s(self, channel: "VirtualChannel") -> float:
+        return self.network.costs.accept_s
 
     def close(self) -> None:
         """See Listener.close."""

@@ -30,7 +30,7 @@ from emucoll.harness.scaling.profile.causes.measure.memory import (
     find_allocations,
     with_observed_memory,
 )
-from emucoll.harness.scaling.profile.causes.measure.observation import Observation
+from emucoll.harness.scaling.profile.causes.measure.observation import Observation, agree_on_lines
 from emucoll.harness.scaling.profile.causes.measure.overwrites import MAX_SMALL_JOB
 from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
 from emucoll.harness.scaling.profile.causes.measure.target import describe_run, describe_target
@@ -77,7 +77,7 @@ class _Evidence:
 
     @property
     def runs(self) -> list[Observation]:
-        return [*self.ladder.runs, *self.timings]
+        return agree_on_lines([*self.ladder.runs, *self.timings])
 
     @property
     def has_finished_target(self) -> bool:
@@ -107,8 +107,8 @@ def follow_causes(
             _judge_timeouts(result, evidence)
         if spec.explains and breakdown.impacts and not evidence.was_interrupted:
             bar.show("simulating the job without its bottleneck", _TIMING_SHARES[1])
-            worst = max(breakdown.impacts, key=lambda impact: impact.time.value)
-            removal = run_without(spec, ladder.finished(), worst.seen)
+            worst_first = sorted(breakdown.impacts, key=lambda impact: -impact.time.value)
+            removal = run_without(spec, ladder.finished(), [each.seen for each in worst_first])
     except KeyboardInterrupt:
         evidence.was_interrupted = True
 
@@ -207,7 +207,8 @@ def _explain(
     evidence: _Evidence, code: UsersCode, breakdown: Breakdown, removal: Removal | None
 ) -> Costs:
     """Return the costs that the verdict, the tables and the charts are made from."""
-    small, finished = evidence.small, evidence.ladder.finished()
+    small = evidence.small
+    finished = [run for run in evidence.runs if run.is_finished and run.kind != "timing"]
     target, lines = small.spec.target, _follow_lines(small, finished)
     line_costs = CostsOfLines(small.spec, small.cluster, code, finished, breakdown, lines)
     times = line_costs.times(removal)

@@ -254,3 +254,11 @@ def test_a_generated_design_gets_its_line_and_the_total_of_a_full_run(
     truth = designs.run_in_full(made, tmp_path, target=2048)
     result = designs.profile(made, tmp_path, budget_s=60, target=2048)
     assert designs.grade(made, truth, result)[:2] == (True, True), result["verdict"]
+
+
+@pytest.mark.ci
+def test_the_connections_to_the_store_can_be_removed_like_a_line() -> None:
+    findings = profile_with_target(512, program="tests.planted.at_scale:only_sets")[0].findings
+    [connecting] = [finding for finding in findings if finding.resource == "connections"]
+    assert connecting.confirmed and connecting.experiment is not None
+    assert connecting.experiment.without_s < 0.7 * connecting.experiment.with_s

@@ -9,7 +9,11 @@ from msgspec.structs import replace
 from emucoll.harness.results.analysis.curves import LINEAR, ONE, QUADRATIC, Estimate
 from emucoll.harness.scaling.profile.causes.decide.decision import Breakdown, Impact, decide
 from emucoll.harness.scaling.profile.causes.measure.calls import COMPUTE, Site
-from emucoll.harness.scaling.profile.causes.measure.observation import BusiestRank, Observation
+from emucoll.harness.scaling.profile.causes.measure.observation import (
+    BusiestRank,
+    Observation,
+    agree_on_lines,
+)
 from emucoll.harness.scaling.profile.causes.measure.path_times import Cause, CauseTime, Part
 from emucoll.harness.scaling.profile.causes.users_lines import Line
 from tests.unit.scaling.profile import recorded
@@ -85,6 +89,15 @@ def test_the_timing_of_the_target_wins_over_a_fit_and_the_total_is_the_sum() -> 
     decided = decide([*runs, timing(TARGET, 100.0)], TARGET)
     assert longest(decided).time.value == 100.0
     assert decided.total.is_supported and decided.total.value == pytest.approx(100 + 9.8304)
+
+
+def test_a_computation_counts_once_if_only_a_timing_finds_its_line() -> None:
+    slow = COMPUTES._replace(number=8)
+    found = BusiestRank((slow,), 0, 100.0, False, 300.0, 3)
+    timed = replace(timing(TARGET, 0), busiest_ranks=[found], moved_lines=[(COMPUTES, slow)])
+    runs = agree_on_lines([*(run_with(n, rank_s=n / 1000) for n in SIZES), timed])
+    [impact] = decide(runs, TARGET).impacts
+    assert (impact.cause.site.line, impact.time.value, impact.order) == (slow, 100.0, LINEAR)
 
 
 def test_an_incomplete_timing_is_only_a_lower_bound() -> None:

@@ -79,10 +79,8 @@ class CostsOfLines:
         self._lines = {(line.call.location, line.call.operation): line for line in lines}
 
     def times(self, removal: Removal | None) -> list[JobCost]:
-        """Return the cost of each impact. `removal` has left out the largest."""
-        impacts = self._breakdown.impacts
-        largest = max(impacts, key=lambda impact: impact.time.value, default=None)
-        return [self._time_cost(each, removal if each is largest else None) for each in impacts]
+        """Return the cost of each impact. `removal` has left out one of them."""
+        return [self._time_cost(impact, removal) for impact in self._breakdown.impacts]
 
     def _is_superlinear(self, impact: Impact) -> bool:
         """Return whether a cause's traffic grows faster than the ranks."""
@@ -147,9 +145,9 @@ class CostsOfLines:
     def _proof(self, impact: Impact, removal: Removal | None) -> Proof:
         """Return the line's own time as its saving, unless the target has run without it."""
         seconds = impact.time.value
-        if removal is None:
+        if removal is None or removal.cause != impact.cause:
             return Proof(saves_s=seconds)
-        whole, without = removal
+        _, whole, without = removal
         before_s = {time.cause: time.seconds for time in whole.causes}
         saved_s, own_s = whole.reached_s - without.reached_s, before_s.get(impact.cause, 0.0)
         proof = Proof(

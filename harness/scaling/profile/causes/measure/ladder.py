@@ -16,6 +16,7 @@ from emucoll.harness.scaling.profile.causes.measure.observation import (
     Observation,
     Skipping,
     Status,
+    agree_on_lines,
 )
 from emucoll.harness.scaling.profile.causes.measure.prediction import Need, predict
 from emucoll.harness.scaling.profile.causes.measure.sampled.process import START_S, SampledRun
@@ -190,6 +191,7 @@ class Ladder:
         self._tried.add(n)
         if n not in self._runs or run.is_finished or (is_target and len(self._runs) > 1):
             self._runs[n] = run
+            self._runs = {each.n: each for each in agree_on_lines(self.runs)}
         return run
 
     def run_large_uneven_size(self) -> None:

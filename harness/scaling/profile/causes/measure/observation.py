@@ -1,6 +1,6 @@
 """What a run shows, and the other messages between a profile and the process of a run."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -136,6 +136,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     busy: Stack = ()
     """Where the simulation has lately spent most of this machine's time."""
     busiest_ranks: list[BusiestRank] = []
+    moved_lines: list[tuple[Line, Line]] = []
+    """The lines that have got the samples of an earlier one, each with that one."""
     skipping: Skipping = Skipping()
     timed_ranks: list[int] = []
     """The ranks that have executed the skipped statements."""
@@ -197,3 +199,31 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     def computation_at(self, line: Line) -> BusiestRank | None:
         """Return what the ranks have computed at a line, if it has samples."""
         return next((each for each in self.busiest_ranks if each.stack[-1] == line), None)
+
+
+def agree_on_lines(runs: Sequence[Observation]) -> list[Observation]:
+    """Return the runs with each computation at the same line in all of them. Only a run in which a
+    line is slow enough can tell that its samples land on a later one.
+    """
+    moves = {sampled: slow for run in runs for sampled, slow in run.moved_lines}
+    return [_with_moved_lines(run, moves) for run in runs]
+
+
+def _with_moved_lines(run: Observation, moves: Mapping[Line, Line]) -> Observation:
+    busiest: dict[Line, BusiestRank] = {}
+    for each in sorted(run.busiest_ranks, key=lambda each: -each.all_ranks_s):
+        *callers, line = each.stack
+        line = moves.get(line, line)
+        # Where both lines have samples, the one with most of them stands for both.
+        first = busiest.get(line, each._replace(stack=(*callers, line), all_ranks_s=0.0))
+        busiest[line] = first._replace(all_ranks_s=first.all_ranks_s + each.all_ranks_s)
+    causes: dict[Cause, CauseTime] = {}
+    for time in run.causes:
+        cause, (line, operation) = time.cause, time.cause.site
+        if operation == COMPUTE:
+            cause = cause._replace(site=Site(moves.get(line, line), COMPUTE))
+        longest = causes.get(cause, time._replace(cause=cause, parts=[]))
+        causes[cause] = longest._replace(parts=longest.parts + time.parts)
+    return msgspec.structs.replace(
+        run, busiest_ranks=list(busiest.values()), causes=list(causes.values())
+    )

@@ -97,6 +97,10 @@ class _Listener(VirtualListener):
             channel.phase = None
         return channel
 
+    def _accept_s(self, channel: VirtualChannel) -> float:
+        is_free = channel.phase is not None and self.network.world.is_removed(channel.phase)
+        return 0.0 if is_free else super()._accept_s(channel)
+
 
 class _Network(VirtualNetwork):
     __slots__ = ()

@@ -14,6 +14,7 @@ from emucoll.harness.scaling.profile.causes.measure.observation import (
     BusiestRank,
     Observation,
     Timing,
+    agree_on_lines,
 )
 from emucoll.harness.scaling.profile.causes.measure.prediction import predict_rank_s
 from emucoll.harness.scaling.profile.causes.measure.sampled.process import START_S
@@ -57,7 +58,7 @@ def time_computation(spec: ProfileSpec, ladder: Ladder, report: Report) -> Itera
         yield run
         if wanted and not run.is_finished:
             return
-        runs.append(run)
+        runs = agree_on_lines([*runs, run])
         used_s += run.cpu_s
 
 

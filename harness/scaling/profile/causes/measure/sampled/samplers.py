@@ -115,6 +115,11 @@ class CpuSampler:
         timer = self._timers.get(stack[-1])
         return stack if timer is None else _at_line(stack, timer.slowest_number())
 
+    def moved_lines(self) -> list[tuple[Line, Line]]:
+        """See Observation."""
+        pairs = ((sampled, self.refined((sampled,))[-1]) for sampled in self._timers)
+        return [(sampled, slow) for sampled, slow in pairs if slow != sampled]
+
     def busiest_stack(self) -> Stack:
         """Return the stack that has most of the recent samples, including emucoll's work for it."""
         seconds: dict[Stack, float] = defaultdict(float)

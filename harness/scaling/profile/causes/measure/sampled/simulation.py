@@ -395,6 +395,7 @@ class SampledSimulation:
             observation,
             busy=self._sampler.busiest_stack(),
             busiest_ranks=[each._replace(is_skipped=each.stack[-1] in skipped) for each in busiest],
+            moved_lines=self._sampler.moved_lines(),
             skipping=self._skipping,
             timed_ranks=skipper.timed_ranks,
             skipping_ranks=len(skipper.skipping_ranks),

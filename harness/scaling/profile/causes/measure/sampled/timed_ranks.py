@@ -120,6 +120,11 @@ class TimedRanks:
             self._computed_s[stack][self._rank] += seconds
             self._in_turn.add(stack)
 
+    def _note_done(self, stack: Stack, rank: int) -> None:
+        # A smaller run may have known the computation by the line at which its samples land.
+        for line in (stack[-1], self._sampler.refined(stack)[-1]):
+            self._done[line].add(rank)
+
     def _have_done_lines(self, ranks: Sequence[int] = ()) -> bool:
         """Return whether each line is done by some rank, and by all of these."""
         done = [self._done[line] for line in self._timing.lines]
@@ -140,7 +145,7 @@ class TimedRanks:
         with self._sampler.paused():
             for stack in stacks:
                 if not may_come_again(stack, self._timing.call_stacks):
-                    self._done[self._sampler.refined(stack)[-1]].add(rank)
+                    self._note_done(stack, rank)
         if self._is_in_allgather and self._have_done_lines([rank]):
             raise _RankIsDone
         if self._have_done_lines(self._timing.ranks):
@@ -150,7 +155,7 @@ class TimedRanks:
         """Note that a rank is done with all that it has computed."""
         for stack, by_rank in list(self._computed_s.items()):
             if rank in by_rank:
-                self._done[self._sampler.refined(stack)[-1]].add(rank)
+                self._note_done(stack, rank)
 
     def forget_rank(self, rank: int) -> None:
         """See TurnObserver."""
@@ -171,7 +176,12 @@ class TimedRanks:
         ]
         self._report(
             Observation(
-                n=n, ending=ending, kind="timing", busiest_ranks=busiest, cpu_s=process_time()
+                n=n,
+                ending=ending,
+                kind="timing",
+                busiest_ranks=busiest,
+                moved_lines=self._sampler.moved_lines(),
+                cpu_s=process_time(),
             )
         )
 
