@@ -30,6 +30,9 @@ class TurnObserver(Protocol):
     def end_turn(self) -> None:
         """Note that it has paused or returned."""
 
+    def note_other_rank(self) -> None:
+        """Note that another rank is about to run, because the observed one waits for it."""
+
     def forget_rank(self, rank: int) -> None:
         """Drop what the rank has done so far, because it starts again."""
 
@@ -145,6 +148,8 @@ class _Run:
         is_observed = comm.rank == self.rank
         if is_observed:
             self._observer.begin_turn(comm.rank)
+        else:
+            self._observer.note_other_rank()
         try:
             comm.steps.send(None)
         except StopIteration:

@@ -106,3 +106,20 @@ class BeforeForming(TcpStoreRing):
         for _ in range(rank.rank):
             hashlib.pbkdf2_hmac("sha256", b"", b"", 3000)  # BeforeForming
         return await super().form(rank, job)
+
+
+async def in_all_leaders(comm: Comm) -> None:
+    """Any other rank has to wait for all leaders, and so cannot be timed to its end."""
+    leaders = range(0, comm.nranks, 10)
+    if comm.rank not in leaders:
+        await comm.sendrecv(comm.rank - comm.rank % 10, comm.rank)
+        return
+    hashlib.pbkdf2_hmac("sha256", b"", b"", comm.nranks * rounds(comm.nranks))  # in_all_leaders
+    below = [*range(comm.rank + 1, min(comm.rank + 10, comm.nranks))]
+    below += leaders[1:] if comm.rank == 0 else ()
+    for rank in below:
+        await comm.recv(rank)
+    if comm.rank:
+        await comm.sendrecv(0, comm.have)
+    for rank in below:
+        await comm.send(rank, comm.have)

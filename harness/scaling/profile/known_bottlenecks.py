@@ -123,7 +123,7 @@ STORE_OF_PROGRAM = STORE._replace(
 )
 SUPERLINEAR_TRAFFIC = {
     "requests": Bottleneck(
-        "Each rank sends more requests as the job grows.",
+        "Each rank that comes here sends more requests as the job grows.",
         "Replace many calls of get with one multi_get. For a barrier, count the ranks with add, "
         "and wait for a single key.",
     ),

@@ -13,6 +13,8 @@ MIN_FINDING_SHARE = 0.01
 """The share of the time at the target below which nothing is a finding."""
 MIN_GAIN_S = 1.0
 """A cost that gains less than this up to the target does not count as growing."""
+_CLEARLY_FASTER = 0.5
+"""Caches and the garbage collector can raise a measured exponent by less than this."""
 _MIN_OF_LARGEST = 0.8
 """The share of the largest job's time that the projected total must reach."""
 
@@ -187,4 +189,4 @@ def fastest_growing(ranked: Sequence[JobCost]) -> JobCost | None:
     most = max(growth.orders, default=growth.order).power
     least = {cost: min(cost.amount.growth.orders, default=ONE).power for cost in ranked}
     fastest = max(ranked, key=least.__getitem__)
-    return fastest if least[fastest] > max(most, 0) else None
+    return fastest if least[fastest] >= max(most, 0) + _CLEARLY_FASTER else None

@@ -70,6 +70,9 @@ class Record:
     def end_turn(self) -> None:
         pass
 
+    def note_other_rank(self) -> None:
+        pass
+
     def forget_rank(self, rank: int) -> None:
         self.received.clear()
 

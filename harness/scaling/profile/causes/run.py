@@ -51,6 +51,8 @@ amount.
 """
 _LADDER_SHARES, _TIMING_SHARES = (0.05, 0.8), (0.8, 0.95)
 """The parts of the progress bar that these stages fill."""
+_ADVICE = "Raise --budget, so that larger sizes are simulated, or lower --target."
+_ADVICE_FOR_STOP = "Check that this line ends in a job of that size. If it does, raise --budget."
 
 
 class _ProgressBar:
@@ -247,7 +249,7 @@ def _explain(
             ),
             None,
         ),
-        advice="Raise --budget, so that larger sizes are simulated, or lower --target.",
+        advice=_ADVICE_FOR_STOP if stopped else _ADVICE,
     )
 
 

@@ -117,6 +117,8 @@ def users_stack(frame: FrameType | None) -> Stack:
     while frame is not None and not resumes_rank(frame.f_code) and len(lines) <= MAX_CALLERS:
         if owner_of(frame.f_code.co_filename) is Owner.USER:
             line = running_line(frame)
+            if lines and (lines[-1].file, lines[-1].number) == (line.file, line.number):
+                lines.pop()  # a lambda is a part of the line that it is written and called in
             if line not in lines:
                 lines.append(line)
         frame = frame.f_back

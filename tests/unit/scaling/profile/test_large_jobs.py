@@ -32,10 +32,10 @@ def slowest_computation(n: int, **code: str) -> Finding:
     """Return the verdict of a profile that runs small jobs, and times only a few of `n` ranks."""
     spec = ProfileSpec(n=(8, 16), target=n, budget_s=60, chooses_sizes=True, **code)  # type: ignore[arg-type]
     result = ProfileResult(ok=False, spec=spec)
-    with patch.object(Ladder, "fits", lambda _, size, __: size <= n // 8):
+    with patch.object(Ladder, "fits", lambda _, size, __: size <= n // 16):
         costs = follow_causes(result, spec, find_cluster(spec.cluster, n), lambda *_: None)
     conclude(result, costs)
-    assert result.verdict is not None and max(result.simulated_sizes) == n // 8
+    assert result.verdict is not None and max(result.simulated_sizes) == n // 16
     return result.verdict
 
 
@@ -55,13 +55,18 @@ def is_within(factor: float, first: float | None, second: float) -> bool:
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("option", "name"),
-    [("program", "between_barriers"), ("formation", "InLeaders"), ("allgather", "in_ring")],
+    [
+        ("program", "between_barriers"),
+        ("formation", "InLeaders"),
+        ("allgather", "in_ring"),
+        ("allgather", "in_all_leaders"),
+    ],
 )
 def test_a_line_that_small_jobs_find_cheap_is_timed_at_the_target(option: str, name: str) -> None:
     code = {"allgather": "none"} if option == "formation" else {}
-    found = slowest_computation(1024, **code, **{option: f"{PLANTED}:{name}"})
+    found = slowest_computation(2048, **code, **{option: f"{PLANTED}:{name}"})
     assert source_at(found.location).endswith(f"# {name}")
-    assert is_within(3, found.at_target, hashing_s(1024))
+    assert is_within(3, found.at_target, hashing_s(2048))
 
 
 @pytest.mark.full

@@ -124,7 +124,7 @@ class CostsOfLines:
             is_always_listed=self._is_superlinear(impact),
         )
         if impact.least_s and not time.has_figure:
-            note = f"It takes at least {format_duration(impact.least_s)} ({time.kind})."
+            note = f"The job spends at least {format_duration(impact.least_s)} here ({time.kind})."
             cost = replace(cost, note=note)
         if impact.may_never_end:
             return replace(cost, bottleneck=explanations.explain_stop(impact))

@@ -204,6 +204,8 @@ def _explain_busy_server(
     site: Site, resource: str, is_superlinear: bool, server: str
 ) -> Bottleneck:
     saturated = f"These {resource} keep {server} busy, since it serves them one after another."
+    if resource == "bytes":
+        saturated = f"These bytes keep {server} busy, since it can move only so many in a second."
     if is_superlinear:
         cause, remedy = SUPERLINEAR_TRAFFIC[resource]
         if site.operation == EXCHANGE:

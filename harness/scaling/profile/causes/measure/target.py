@@ -93,7 +93,7 @@ def describe_target(spec: ProfileSpec, ladder: Ladder, was_interrupted: bool) ->
             f"Its AllGather would send more than the {MAX_MESSAGES:,} messages that emucoll can."
         )
         remedy = _SMALLER_TARGET
-    elif stopped and need.cpu_s <= ladder.budget_s:
+    elif stopped and (need.cpu_s <= ladder.budget_s or ladder.is_surprise(stopped[0])):
         reason = f"Not even {stopped[0].n:,} ranks have finished."
         remedy = _SMALLER_TARGET
     else:

@@ -157,6 +157,11 @@ class TimedRanks:
             if rank in by_rank:
                 self._note_done(stack, rank)
 
+    def note_other_rank(self) -> None:
+        """See TurnObserver. All those that a rank waits for may have the same slow lines."""
+        if self._have_done_lines():
+            raise _RankIsDone
+
     def forget_rank(self, rank: int) -> None:
         """See TurnObserver."""
         for by_rank in self._computed_s.values():
