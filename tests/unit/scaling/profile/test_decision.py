@@ -84,6 +84,11 @@ def test_a_stagger_that_ends_with_its_group_is_constant() -> None:
     assert (top.order, top.time.value) == (ONE, pytest.approx(1.024))
 
 
+def test_a_rounding_error_does_not_refute_a_constant_time() -> None:
+    runs = waiting(lambda n: 23.044240000000002 if n == SIZES[0] else 23.04424)
+    assert longest(decide(runs, TARGET)).time == Estimate.exactly(23.04424)
+
+
 def test_the_timing_of_the_target_wins_over_a_fit_and_the_total_is_the_sum() -> None:
     runs = [run_with(n, n / 10_000, n / 10_000) for n in SIZES]
     decided = decide([*runs, timing(TARGET, 100.0)], TARGET)

@@ -119,7 +119,8 @@ def decide(
         impact = Impact(seen, n, seconds, growth, time, least_s)
         if seen is culprit:
             impact = replace(impact, has_stopped_run=True, may_never_end=overload is None)
-        if impact.is_open or least_s > time.high or not _is_answer(time):
+        is_refuted = least_s > time.high and not math.isclose(least_s, time.high)
+        if impact.is_open or is_refuted or not _is_answer(time):
             guess_s = max(least_s, time.value)
             impact = replace(
                 impact, time=Estimate(least_s, guess_s, max(guess_s, time.high), False)
