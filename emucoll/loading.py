@@ -22,7 +22,7 @@ from emucoll.collectives.schedule import Schedule
 from emucoll.errors import ErrorCode, OverLimit, UsageError
 from emucoll.faulttolerance.views import POLICIES, Policy
 from emucoll.formation import FORMATIONS
-from emucoll.formation.base import Formation
+from emucoll.formation.base import Formation, provides_addresses
 from emucoll.guard import guarded
 from emucoll.plans import PLANS
 from emucoll.plans.local import LocalWork
@@ -330,6 +330,12 @@ def _check_object(kind: str, path: str, found: Any) -> None:
     if kind == _FORMATION and not inspect.iscoroutinefunction(found.form):
         raise UsageError(
             f"{kind} {path}: form is not a coroutine function. Write `async def form`."
+        )
+    has_lookup = kind == _FORMATION and provides_addresses(found)
+    if has_lookup and not inspect.iscoroutinefunction(found.provide_addresses):
+        raise UsageError(
+            f"{kind} {path}: provide_addresses is not a coroutine function. Write "
+            "`async def provide_addresses(self, rank, job, ring, peers)`."
         )
 
 

@@ -8,12 +8,13 @@ processes, results or other ranks' memory.
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple, Protocol
 
 from emucoll.hosts import HostMap, RanksPerHost
 from emucoll.net.base import Address, Channel, Clock, Listener, Network
+from emucoll.net.names import HostNames
 from emucoll.net.retries import Backoff
 from emucoll.trace import Span, Trace
 from emucoll.wire.nccl import CheckInLayout, UniqueId
@@ -79,8 +80,8 @@ class Job:
     attempt: int = 0
     """The number of times that these ranks have been brought up before."""
     keeps_store: bool = False
-    """Whether ranks need the store again after the formation, which may then leave its connection
-    open in `Rank.kept`.
+    """Whether ranks look up their peers after the formation, which may then leave the connections
+    for that open in `Rank.kept`.
     """
     backoff: Callable[[], Backoff] | None = None
     """Returns the pauses between a rank's attempts to reach its root, if a simulated cluster
@@ -88,6 +89,8 @@ class Job:
     """
     ranks_per_host: RanksPerHost = 1
     """The number of ranks of each host, or a pattern of such numbers that repeats."""
+    host_names: HostNames = field(default_factory=HostNames, compare=False, repr=False)
+    """The names of `listen_on_host`, which only that function and `connect_on_host` use."""
 
     @cached_property
     def hosts(self) -> tuple[range, ...]:
@@ -98,6 +101,11 @@ class Job:
     def leaders(self) -> tuple[int, ...]:
         """The first rank of each host."""
         return tuple(host.start for host in self.hosts)
+
+    @cached_property
+    def max_host_ranks(self) -> int:
+        """The number of ranks of the fullest host."""
+        return self._host_map.most
 
     def host(self, rank: int) -> int:
         """Return the index of a rank's host in `hosts` and `leaders`."""

@@ -8,7 +8,7 @@ a rank holds at most one chunk for each peer. This module must not know which ne
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Iterator, Mapping
 
 from emucoll.block_mismatch import BlockMismatch
 from emucoll.collectives.blocks import Blocks
@@ -17,12 +17,14 @@ from emucoll.collectives.coroutine import CoroutineAllGather
 from emucoll.collectives.driver import PEER_CHUNK_BYTES, recv_piece, with_patches
 from emucoll.collectives.script import Operation, unpack_operations
 from emucoll.collectives.table import RecordTable, WrongBlocks
-from emucoll.net.base import Buffer, Channel, begin_drive
+from emucoll.net.base import READY, Buffer, Channel, begin_drive
 from emucoll.rank import Rank
 
 
 class NetworkComm(Comm):
     """A rank whose messages travel as bytes."""
+
+    chunk_bytes = PEER_CHUNK_BYTES
 
     def __init__(
         self,
@@ -77,12 +79,7 @@ class NetworkComm(Comm):
         if expected is None or expected.is_send or expected.peer != source:
             raise self._deviation(f"receives from rank {source}", expected)
         self._rank.peer = source
-        channel, total = self._channels[source], len(expected.blocks) * self._table.record_bytes
-        segments, got = list(self._segments(expected.blocks))[::-1], 0
-        while got < total:
-            data = await recv_piece(channel, source, got, total)
-            self._verify(data, segments, expected)
-            got += len(data)
+        await self._receive(expected)
         self._have |= expected.blocks
         return expected.blocks
 
@@ -101,7 +98,21 @@ class NetworkComm(Comm):
             start = self._table.stream(part[-1])
             yield range(start, start + len(part) * self._table.record_bytes)
 
+    def _resume(self) -> None:
+        """Count the CPU time as this rank's where the network resumes code outside its task."""
+        self._rank.trace.switch(self._rank.phase)
+
     # -- receiving
+
+    async def _receive(self, receive: Operation) -> None:
+        """Read and verify one message."""
+        channel = self._channels[receive.peer]
+        total = len(receive.blocks) * self._table.record_bytes
+        segments, got = list(self._segments(receive.blocks))[::-1], 0
+        while got < total:
+            data = await recv_piece(channel, receive.peer, got, total)
+            self._verify(data, segments, receive)
+            got += len(data)
 
     def _verify(self, data: Buffer, segments: list[range], receive: Operation) -> None:
         """Compare the next bytes of a message with the table, and take them off `segments`, which
@@ -137,17 +148,26 @@ class NetworkComm(Comm):
             self._unsent[peer].append(blocks)
         else:
             self._unsent[peer] = deque((blocks,))
-            begin_drive(self._write_queued(peer), self._end_sends)
+            begin_drive(self._write_queued(peer), self._end_sends, self._resume)
 
     async def _write_queued(self, peer: int) -> None:
-        channel, queue, rank = self._channels[peer], self._unsent[peer], self._rank
+        channel, queue = self._channels[peer], self._unsent[peer]
         while queue:
-            for index, chunk in enumerate(self._chunks(queue.popleft())):
-                await channel.send(chunk, messages=int(index == 0))
-                rank.trace.switch(rank.phase)  # the network resumes this outside the rank's task
+            blocks = queue.popleft()
+            chunks = self._chunks(blocks)
+            for start in range(0, len(blocks) * self._table.record_bytes, self.chunk_bytes):
+                await self._room(is_begun=start > 0)  # first, since a chunk may be a copy
+                await self._send_chunk(channel, next(chunks), messages=int(start == 0))
         del self._unsent[peer]
         if not self._unsent:
             self._end_sends(self._send_error)
+
+    def _room(self, is_begun: bool) -> Awaitable[None]:
+        """Return what waits until the next chunk of a message may be sent."""
+        return READY
+
+    def _send_chunk(self, channel: Channel, chunk: Buffer, messages: int) -> Awaitable[None]:
+        return channel.send(chunk, messages)
 
     def _end_sends(self, error: BaseException | None) -> None:
         self._send_error = error
@@ -155,9 +175,9 @@ class NetworkComm(Comm):
             self._sends_ended.set_result(None)
 
     def _chunks(self, blocks: Blocks) -> Iterator[Buffer]:
-        """Yield a message in chunks of PEER_CHUNK_BYTES; only the last may be shorter."""
+        """Yield a message in chunks of `chunk_bytes`; only the last may be shorter."""
         pieces: list[Buffer] = []
-        room = PEER_CHUNK_BYTES
+        room = self.chunk_bytes
         for segment in self._segments(blocks):
             while segment:
                 taken, segment = segment[:room], segment[room:]
@@ -168,7 +188,7 @@ class NetworkComm(Comm):
                 room -= len(taken)
                 if not room:
                     yield _joined(pieces)
-                    pieces, room = [], PEER_CHUNK_BYTES
+                    pieces, room = [], self.chunk_bytes
         if pieces:
             yield _joined(pieces)
 

@@ -3,10 +3,11 @@ registered ones by name.
 """
 
 from emucoll.formation.base import Formation
+from emucoll.formation.host_leaders import HostLeaders
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot, NcclRoot222
 from emucoll.formation.tcpstore import TcpStoreRing
 
 FORMATIONS: dict[str, Formation] = {
     formation.name: formation
-    for formation in (TcpStoreRing(), NcclRoot(), NcclRoot222(), NcclMultiRoot())
+    for formation in (TcpStoreRing(), NcclRoot(), NcclRoot222(), NcclMultiRoot(), HostLeaders())
 }

@@ -5,10 +5,12 @@ A formation is the way in which ranks find each other and form the ring. It is a
 rank runs, and it uses only `emucoll.net.base`. This module must not know which network it runs on.
 """
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from emucoll.errors import ConnectFailed, RemoteProtocolError
 from emucoll.net.base import Address, Channel, Listener, within
+from emucoll.net.names import Binding, HostName
 from emucoll.net.retries import Backoff, nccl_backoff, pause_s
 from emucoll.rank import Job, Rank, Ring
 from emucoll.wire.nccl import (
@@ -57,7 +59,9 @@ class Formation(Protocol):
     server: str
     """The server that the formation needs: "root" or "store"."""
     unformed_descriptors: int = 4
-    """The most descriptors that a rank holds at once while the ring forms."""
+    """The most descriptors that a rank holds at once while the ring forms, on average over the
+    ranks of a host.
+    """
     formed_descriptors: int = 3
     """The descriptors that a rank holds once the ring is formed."""
     listeners: int = 1
@@ -66,6 +70,8 @@ class Formation(Protocol):
     """Whether emucoll may start the ranks a few at a time, in ascending order, to save descriptors.
     Leave it False if a rank cannot finish until all ranks have started.
     """
+    store_clients_per_host: int = 0
+    """The most ranks of a host that connect to the store; 0 if all do."""
     ranks_per_root: int = 0
     """The number of ranks per root, unless `--roots` overrides it; 0 if one server serves all
     ranks.
@@ -83,6 +89,23 @@ class Formation(Protocol):
 
     async def form(self, rank: Rank, job: Job) -> Ring:
         """Connect one rank to its neighbours in the ring and return its connections."""
+
+    async def provide_addresses(
+        self, rank: Rank, job: Job, ring: Ring, peers: Sequence[int]
+    ) -> Sequence[Address]:
+        """Return the address of `ring.listener` of each of `peers`, in their order.
+
+        This method is optional. Before an AllGather that is an `async def` function, every rank
+        calls it once, even if it has no peers. All ranks have formed the ring by then. Without it,
+        each rank asks the store.
+        """
+        raise TypeError(f"{type(self).__name__} inherits no provide_addresses")
+
+
+def provides_addresses(formation: Formation) -> bool:
+    """Return whether a formation has its own `provide_addresses`."""
+    method = getattr(type(formation), "provide_addresses", None)
+    return method not in (None, Formation.provide_addresses)
 
 
 def count_roots(formation: Formation, nranks: int, asked: int | None) -> int:
@@ -127,6 +150,32 @@ async def connect_bootstrap(
     channel = await connect(rank, address, job, backoff)
     await channel.send(pack_hello(job.magic if magic is None else magic, SocketType.BOOTSTRAP))
     return channel
+
+
+def listen_on_host(rank: Rank, name: str, job: Job) -> Listener:
+    """Open a listener at a name that only the ranks of this rank's host can see, like a fixed port
+    or a Unix socket. Accept their connections with `accept_bootstrap`.
+
+    A name can be used once on each host. Raises LocalProtocolError if it has been used before.
+    """
+    if not isinstance(name, str):
+        raise TypeError(f"the name is {name!r}: expected a string")
+    listener = rank.network.listen()
+    host_name = HostName(job.comm, job.host(rank.rank), name)
+    binding = Binding(rank.rank, listener.address)
+    job.host_names.bind(host_name, binding)
+    job.host_names.on_listen(rank.slot, host_name, binding)
+    return listener
+
+
+async def connect_on_host(rank: Rank, name: str, job: Job) -> Channel:
+    """Wait until a rank of this rank's host has called `listen_on_host` with this name, and connect
+    to it as `connect_bootstrap` does. Unlike the retries of real code, the wait costs no work.
+    """
+    if not isinstance(name, str):
+        raise TypeError(f"the name is {name!r}: expected a string")
+    host_name = HostName(job.comm, job.host(rank.rank), name)
+    return await connect_bootstrap(rank, await job.host_names.find(host_name, rank.rank), job)
 
 
 async def accept_bootstrap(

@@ -1,9 +1,10 @@
-"""Looks up the addresses of a few ranks in the store, so that a rank can connect to its peers
-without an AllGather of all addresses.
+"""Looks up the addresses of a few ranks, in the store or in the formation's own way, so that a rank
+can connect to its peers without an AllGather of all addresses.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
+from emucoll.errors import LocalProtocolError
 from emucoll.formation.base import Formation
 from emucoll.formation.store_client import StoreClient
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
@@ -39,3 +40,32 @@ async def look_up_addresses(
     if kept is None:
         store.close()
     return addresses
+
+
+def check_provided(
+    provided: object, peers: Sequence[int], true_address: Callable[[int], Address]
+) -> bytes:
+    """Return the packed addresses that a formation has provided for `peers`. Raises
+    LocalProtocolError if they are wrong, which a computed AllGather would not notice.
+    """
+    if not isinstance(provided, list | tuple) or isinstance(provided, Address):
+        raise LocalProtocolError(
+            f"provide_addresses returned {type(provided).__name__}: expected a list of addresses"
+        )
+    if len(provided) != len(peers):
+        raise LocalProtocolError(
+            f"provide_addresses returned {len(provided)} of the {len(peers)} addresses that it was "
+            "asked for"
+        )
+    for peer, address in zip(peers, provided, strict=True):
+        if not isinstance(address, Address):
+            raise LocalProtocolError(
+                f"provide_addresses returned {type(address).__name__} for rank {peer}: expected an "
+                "Address, as from unpack_address"
+            )
+        if address != true_address(peer):
+            raise LocalProtocolError(
+                f"provide_addresses returned {address} for rank {peer}, whose ring listener is at "
+                f"{true_address(peer)}"
+            )
+    return b"".join(map(pack_address, provided))

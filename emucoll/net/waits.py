@@ -453,14 +453,16 @@ class _SharedFutureSetter(_FutureSetter):
 
 
 def begin_drive(
-    coroutine: Coroutine[Any, Any, None], failed: Callable[[BaseException], None]
+    coroutine: Coroutine[Any, Any, None],
+    failed: Callable[[BaseException], None],
+    resume: Callable[[], object] | None = None,
 ) -> None:
     """Start a coroutine as `drive` does, without waiting for its end.
 
     It runs to its first wait at once. If it raises an error, `failed` is called with it. To end it
     early, close it. It needs no Task and no Future.
     """
-    _DrivenCoroutine(coroutine, _ErrorReporter(failed)).step()
+    _DrivenCoroutine(coroutine, _ErrorReporter(failed), resume).step()
 
 
 class _ErrorReporter:

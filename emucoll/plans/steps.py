@@ -15,8 +15,8 @@ from typing import NamedTuple, Protocol, TypeAlias
 from emucoll.collectives import RING_PIPELINED, AnyAllGather, CoroutineAllGather
 from emucoll.collectives.schedule import Schedule, rounds_run
 from emucoll.collectives.script import Script
-from emucoll.formation.base import Formation
-from emucoll.hosts import HostMap, RanksPerHost
+from emucoll.formation.base import Formation, provides_addresses
+from emucoll.hosts import HostMap, RanksPerHost, host_sizes
 from emucoll.plans.local import Extent, LocalWork
 from emucoll.rank import Job, Rank
 from emucoll.sim.cost import Costs
@@ -106,8 +106,9 @@ class Gather:
 
 @dataclass(frozen=True)
 class Lookup:
-    """A step in which each rank asks the store for the addresses of its peers. An AllGather that is
-    an `async def` function uses these addresses to connect.
+    """A step in which each rank gets the addresses of its peers, from the formation if that
+    provides them, and else from the store. An AllGather that is an `async def` function uses these
+    addresses to connect.
     """
 
     phase: str
@@ -293,8 +294,27 @@ class Plan:
 
     @property
     def has_lookup(self) -> bool:
-        """Whether ranks look up their peers' addresses in the store."""
+        """Whether ranks look up their peers' addresses."""
         return any(isinstance(step, Lookup) for step in self.steps)
+
+    @property
+    def has_own_lookup(self) -> bool:
+        """Whether they do that in the formation's way."""
+        return self.has_lookup and provides_addresses(self.formation)
+
+    @property
+    def has_store_lookup(self) -> bool:
+        """Whether each of them asks the store instead."""
+        return self.has_lookup and not self.has_own_lookup
+
+    def ranks_per_store_client(self, ranks_per_host: RanksPerHost) -> int:
+        """Return how many ranks there are at least for each one that connects to the store."""
+        # A formation need not be a subclass of `Formation`.
+        per_host = getattr(self.formation, "store_clients_per_host", 0)
+        if not per_host or self.front is not None or self.has_store_lookup:
+            return 1
+        sizes = host_sizes(ranks_per_host)
+        return sum(sizes) // sum(min(size, per_host) for size in sizes)
 
     @property
     def locals(self) -> tuple[Local, ...]:
@@ -396,8 +416,8 @@ def one_allgather(formation: Formation, schedule: AnyAllGather, record_bytes: in
     has it first.
 
     If the schedule has peers besides the ring's neighbours, an AllGather of the ranks' addresses
-    comes before it; a coroutine looks its peers up in the formation's store, if there is one.
-    Records of 28 bytes have the ranks' ring addresses.
+    comes before it; a coroutine looks its peers up, if the formation has a store or provides
+    addresses. Records of 28 bytes have the ranks' ring addresses.
     """
     peers = isinstance(schedule, CoroutineAllGather) or schedule.peers(n)
     own_address = (Published(RING, 0),)
@@ -409,7 +429,7 @@ def one_allgather(formation: Formation, schedule: AnyAllGather, record_bytes: in
     )
     # `--steps` must not cut this AllGather short, because a peer can be at any distance.
     before: Step = Gather(ADDRESSES, RING_PIPELINED, ADDRESS_BYTES, own_address, limited=False)
-    if gather.is_coroutine and formation.server == "store":
+    if gather.is_coroutine and (formation.server == "store" or provides_addresses(formation)):
         before = Lookup(before.phase)
     text = f"{formation.name}, then {schedule.name}"
     return Plan("", text, formation, (before, gather) if peers else (gather,))

@@ -38,7 +38,7 @@ def mistakes(plan: Plan) -> Iterator[str]:
         match step:
             case Lookup():
                 has_looked_up = True
-                if "store" not in plan.servers:
+                if plan.has_store_lookup and "store" not in plan.servers:
                     yield f"{step.phase} is a Lookup, which needs a store, but the plan has none"
             case Gather():
                 yield from _gather_mistakes(plan, step, known)

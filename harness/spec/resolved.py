@@ -9,6 +9,8 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.formation.base import count_roots
+from emucoll.formation.nccl import NcclMultiRoot, NcclRoot, NcclRoot222
+from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.spec.group_plan import GroupPlan
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.plan_file import load_plan
@@ -110,6 +112,13 @@ class Resolved:
         """Whether the formation's class is the user's, also if a plan has brought it."""
         return not type(self.plan.formation).__module__.startswith("emucoll.")
 
+    @property
+    def has_computed_formation(self) -> bool:
+        """Whether a simulation can compute the formation for all ranks at once. A subclass may do
+        anything, so it needs an event for every message.
+        """
+        return type(self.plan.formation) in (NcclRoot, NcclMultiRoot, NcclRoot222, TcpStoreRing)
+
     def job(
         self,
         *,
@@ -126,7 +135,7 @@ class Resolved:
         `comm` identify the communicator, `check_in` is the format of a rank's message to its root,
         and `attempt` counts the restarts.
         """
-        spec = self.spec
+        spec, plan = self.spec, self.plan
         return Job(
             nranks=spec.nranks,
             magic=magic,
@@ -140,7 +149,8 @@ class Resolved:
             deadline_s=spec.deadline_s,
             attempt=attempt,
             ranks_per_host=spec.ranks_per_host,
-            keeps_store=self.plan.has_lookup and self.plan.front is None,  # a front keeps its own
+            # A framework's start-up keeps its own connection to the store.
+            keeps_store=plan.has_own_lookup or (plan.has_lookup and plan.front is None),
         )
 
 

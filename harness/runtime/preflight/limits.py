@@ -210,8 +210,9 @@ def _check_store_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
     per_rank = demand.store_descriptors_per_unformed_rank
     if demand.uses_store == "none" or per_rank < 1:
         return
-    need = usage.max_forming_ranks * per_rank + reserve
-    clients = f"{pluralize(usage.max_forming_ranks, 'rank')} joining the ring"
+    joining, staying = map(usage.store_clients, (usage.max_forming_ranks, usage.nranks))
+    need = joining * per_rank + reserve
+    clients = f"{pluralize(joining, 'rank')} joining the ring"
     if usage.window is not None:
         clients += f" (at most {usage.window:,} in each of {pluralize(usage.workers, 'worker')})"
     remedy = _nofile_advice(need)
@@ -219,10 +220,10 @@ def _check_store_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
     if demand.windowable and is_layout_users_choice:
         remedy = _nofile_advice(need, "fewer --workers or a smaller --start-window")
     # Process groups connect all ranks to the store later. The larger of the two peaks counts.
-    if (with_groups := usage.nranks * demand.store_descriptors_per_rank + reserve) >= need:
+    if (with_groups := staying * demand.store_descriptors_per_rank + reserve) >= need:
         need, per_rank = with_groups, demand.store_descriptors_per_rank
         purpose = "for new_group" if demand.has_groups else "to look up their peers"
-        clients = f"{pluralize(usage.nranks, 'rank')} that stay connected {purpose}"
+        clients = f"{pluralize(staying, 'rank')} that stay connected {purpose}"
         remedy = _nofile_advice(need)
     yield _make_limit(
         "store_descriptors",

@@ -77,6 +77,8 @@ class Demand:
     store_descriptors_per_unformed_rank: int = 0
     store_descriptors_per_rank: int = 0
     """The connections to the store that all ranks have at once for their process groups."""
+    ranks_per_store_client: int = 1
+    """Only one of so many ranks has these connections to the store."""
     has_coordinating_rank: bool = False
     """True if one rank may hold a connection from every other. It need not, so this can ask for
     more workers, but never blocks a run.
@@ -297,7 +299,8 @@ class ResourceUsage:
         """
         if self.free_descriptors is None or self.store_descriptors < 1:
             return self.nranks
-        return min(self.nranks, self.free_descriptors // self.store_descriptors)
+        clients = self.free_descriptors // self.store_descriptors
+        return min(self.nranks, clients * self.demand.ranks_per_store_client)
 
     @property
     def sockets(self) -> int:
@@ -305,9 +308,13 @@ class ResourceUsage:
         those of several roots.
         """
         formed = self.nranks * self.demand.formed_descriptors
-        fds_per_forming_rank = self.extra_fds_while_forming + self.store_descriptors
-        forming = self.forming_ranks_bound * fds_per_forming_rank
-        return formed + forming + self.root_descriptors
+        forming = self.forming_ranks_bound * self.extra_fds_while_forming
+        at_store = self.store_clients(self.forming_ranks_bound) * self.store_descriptors
+        return formed + forming + at_store + self.root_descriptors
+
+    def store_clients(self, ranks: int) -> int:
+        """Return how many of so many successive ranks connect to the store."""
+        return ceil_div(ranks, self.demand.ranks_per_store_client)
 
     @property
     def root_descriptors(self) -> int:

@@ -11,15 +11,17 @@ from contextlib import nullcontext
 from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.comm_driver import NetworkComm
 from emucoll.collectives.script import peers_in
+from emucoll.collectives.send_window import SendWindow, WindowedComm
 from emucoll.collectives.table import RecordTable, WrongBlocks
-from emucoll.formation.lookup import leaves_addresses_in_store, look_up_addresses
+from emucoll.formation.lookup import check_provided, leaves_addresses_in_store, look_up_addresses
 from emucoll.harness.runtime.ranks.fault_injection import KillingChannel, RankFaults
 from emucoll.harness.runtime.rpc.messages import Setup
 from emucoll.net.base import Address, Channel
 from emucoll.net.delay import LateChannel
+from emucoll.net.tcp import TcpNetwork
 from emucoll.p2p import PointToPoint, connect_peers
 from emucoll.plans.steps import Gather, Plan
-from emucoll.rank import Job, Rank
+from emucoll.rank import Job, Rank, Ring
 from emucoll.wire.address import ADDRESS_BYTES, unpack_address
 
 
@@ -43,6 +45,8 @@ class CoroutineGathers:
         """By rank, the packed addresses of its `_lower_peers`."""
         self._channels: dict[int, dict[int, Channel]] = {}
         """By rank, its connections by peer."""
+        # With one window for all, the messages of ranks that are ahead could fill it for good.
+        self._send_windows = {gather.phase: SendWindow() for gather in self._gathers}
         self._must_publish = not leaves_addresses_in_store(plan.formation)
         # The start window is as wide as the store's descriptors allow, so it holds for lookups too.
         # Ranks that publish only now wait for each other, and must all be connected at once.
@@ -55,6 +59,15 @@ class CoroutineGathers:
         async with self._store_window:
             peers = self._lower_peers(rank)
             self._looked_up[rank.rank] = await look_up_addresses(rank, job, peers, publish)
+
+    async def ask_formation(
+        self, rank: Rank, job: Job, ring: Ring, true_address: Callable[[int], Address]
+    ) -> None:
+        """Let the formation provide these addresses instead, and check them."""
+        peers = tuple(self._lower_peers(rank))
+        provided = await self._plan.formation.provide_addresses(rank, job, ring, peers)
+        rank.peer = None  # whom it has asked last is not to blame
+        self._looked_up[rank.rank] = check_provided(provided, peers, true_address)
 
     def _lower_peers(self, rank: Rank) -> list[int]:
         """Return the peers to which a rank connects in any of the plan's AllGathers, ascending."""
@@ -88,7 +101,11 @@ class CoroutineGathers:
             peer: self._prepare(rank.rank, peer, channel, gather)
             for peer, channel in channels.items()
         }
-        await NetworkComm(rank, gather.schedule, operations, prepared, table, wrong).run()
+        arguments = rank, gather.schedule, operations, prepared, table, wrong
+        if isinstance(rank.network, TcpNetwork):
+            await WindowedComm(*arguments, self._send_windows[gather.phase]).run()
+        else:  # a simulated rank has a kernel and a link of its own
+            await NetworkComm(*arguments).run()
 
     def _addresses(self, rank: Rank) -> Callable[[int], Address]:
         packed = self._looked_up[rank.rank]

@@ -120,7 +120,7 @@ class Initialization:
         self._spec = resolved.spec
         self.plan = resolved.plan
         self._extent = resolved.extent
-        self._gathers = self.plan.gathers
+        self._gathers, self._has_own_lookup = self.plan.gathers, self.plan.has_own_lookup
         self._largest_record = max((gather.record_bytes for gather in self._gathers), default=0)
         self._steps_by_timer = list(under_timers(self.plan.steps))
         """The steps in order, as pairs of one of NCCL's timers and the steps that it covers."""
@@ -158,6 +158,8 @@ class Initialization:
         self.rings: list[Ring | None] = [None] * setup.count
         self.is_ring_checked = True
         self._job: Job | None = None
+        self._published_addresses = b""
+        """Those of all ranks, if the addresses that the formation provides are to be checked."""
 
     def start(self, job: Job, group_ids: tuple[UniqueId, ...]) -> None:
         """Take the communicator of all ranks and the unique ids of groups' roots. Ranks may run
@@ -213,6 +215,9 @@ class Initialization:
         """
         spec, plan, n = self._spec, self.plan, self._spec.nranks
         local_ranks = range(self._setup.first, self._setup.first + self._setup.count)
+        if self._has_own_lookup:
+            assert addresses is not None and not first_rank, "the controller has sent all"
+            self._published_addresses = addresses
         for index, gather in enumerate(plan.gathers):
             # The table holds only the records that can reach this worker's ranks in these rounds.
             reach = gather.knows(n, spec.steps)
@@ -231,6 +236,11 @@ class Initialization:
             # Other programs make their own records: the first copy that arrives counts as right.
             table.unknown.update(spec.external_ranks)
             self._gather_calls[gather.phase] = GatherCall.of(gather, table, spec.steps, ranks)
+
+    def _ring_address(self, rank: int) -> Address:
+        """Return where the ring listener of any rank really is."""
+        start = rank * len(self.plan.published) * ADDRESS_BYTES
+        return unpack_address(self._published_addresses[start : start + ADDRESS_BYTES])
 
     def gathered_share(self, sent_bytes: float) -> float:
         """Return the share of its AllGathers that a rank has done once it has sent `sent_bytes` in
@@ -315,7 +325,8 @@ class Initialization:
                 extra_listeners = tuple(rank.network.listen() for _ in self.plan.listeners)
             self._extra_listeners[rank.slot] = extra_listeners
         self._set_intra_host_delay(rank.rank, ring)
-        if not self._setup.keep_store:  # close what the framework's start-up has left open
+        if not (self._setup.keep_store or self._has_own_lookup):
+            # Close what the framework's start-up has left open.
             for connection in rank.kept:
                 connection.close()
             rank.kept = ()
@@ -342,7 +353,7 @@ class Initialization:
         the peer that is waited for.
         """
         if isinstance(step, Lookup):
-            return rank.span(step.phase, peer="store")
+            return rank.span(step.phase, peer=None if self._has_own_lookup else "store")
         is_skipped_barrier = isinstance(step, Barrier) and not self._runs_host_barrier
         if not isinstance(step, Gather | Barrier) or is_skipped_barrier:
             return contextlib.nullcontext()  # local and charged work open their own span
@@ -358,6 +369,8 @@ class Initialization:
         match step:
             case Gather():
                 return self._gather(rank, ring, self._gather_calls[step.phase])
+            case Lookup() if self._has_own_lookup:
+                return self._coroutines.ask_formation(rank, self.job, ring, self._ring_address)
             case Lookup():
                 return self._coroutines.look_up(rank, self.job, ring.listener.address)
             case Local() | HostGather() | MeasuredWork():

@@ -21,8 +21,9 @@ from emucoll.harness.results.vitals import Vitals
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.rpc.host_messages import HostMessage
 from emucoll.harness.spec.run import Spec
+from emucoll.net.names import Binding, HostName
 
-PROTOCOL = 14
+PROTOCOL = 15
 """The version of the messages. It rises with every change that an older worker would not
 understand.
 """
@@ -261,6 +262,17 @@ class RingReport(Message, frozen=True, kw_only=True, tag="ring"):
 
     addresses: bytes
     unmatched_ends: list[RingEnd]
+
+
+class Listening(Message, frozen=True, kw_only=True, tag="listening"):
+    """A rank listens at a name on an emulated host whose ranks are in several workers. The
+    controller passes this on to the others, in place of the kernel that they would share.
+    """
+
+    rank: int
+    """The rank's number in the whole job. That of `binding` may be one within a process group."""
+    name: HostName
+    binding: Binding
 
 
 class Formed(Message, frozen=True, kw_only=True, tag="formed"):

@@ -13,8 +13,7 @@ from typing import ClassVar
 import numpy as np
 
 from emucoll.errors import EmucollError
-from emucoll.formation.nccl import NcclMultiRoot, NcclRoot, NcclRoot222
-from emucoll.formation.tcpstore import TcpStoreRing
+from emucoll.formation.host_leaders import HostLeaders
 from emucoll.harness.exit_codes import WRONG
 from emucoll.harness.results.schema import FullQueue
 from emucoll.harness.runtime.failure.accept_queues import fullest_queues
@@ -207,11 +206,17 @@ class SimulatedCluster:
         )
         if self.setting.times_only and not self.plan.gathers:
             job = replace(job, keeps_store=True)  # a lookup may be continued from this simulation
-        # A formation of the user's own keeps its retries.
-        formation = self.plan.formation
-        if type(formation) in (NcclRoot, NcclMultiRoot, NcclRoot222, TcpStoreRing):
-            return replace(job, backoff=partial(self.setting.limits.backoff, formation))
+        if (path := self.world.path) is not None:
+            job.host_names.on_wake = partial(self._follow_listener, path)
+        if self.resolved.has_computed_formation:  # any other keeps its own retries
+            return replace(job, backoff=partial(self.setting.limits.backoff, self.plan.formation))
         return job
+
+    def _follow_listener(self, path: Path, rank: int, listening_rank: int) -> None:
+        """Record that a rank has waited for another one to listen at a name."""
+        now = self.loop.now
+        cause = path.close(listening_rank, now, self.networks[listening_rank].cpu.done_s(now))
+        self.networks[rank].woken(path, cause)
 
     def _start_root(
         self, nranks: int, iroot: int, nroots: int, owner: int, spans: SpanLog | None = None
@@ -252,7 +257,8 @@ class SimulatedCluster:
     def _serve_store(self, network: VirtualNetwork) -> Address:
         listener = network.listen(STORE_BACKLOG, self._store_address)
         self.store = self._make_store(network)
-        if self.resolved.workload.makes_own_calls or is_path(self.spec.formation):
+        is_users = self.resolved.workload.makes_own_calls or is_path(self.spec.formation)
+        if is_users or isinstance(self.plan.formation, HostLeaders):
             self.store.on_batch = self._charge_batch
         self._store_task = DirectTask(self._serve("store", self.store.serve(listener)))
         self._server_tasks.append(self._store_task)
@@ -265,7 +271,7 @@ class SimulatedCluster:
         """
         assert isinstance(channel, VirtualChannel)
         for step in self.plan.steps:
-            if isinstance(step, Lookup):
+            if isinstance(step, Lookup) and self.plan.has_store_lookup:
                 client = self.ranks[channel.peer.network.number]
                 if self.trace.names[client.phase] == step.phase:
                     return

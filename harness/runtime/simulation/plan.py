@@ -287,6 +287,11 @@ class VectorizedInitialization(Initialization):
             with rank.span(ALL_FORMED, peer="all"):
                 await self._park_until_all_formed(rank)
 
+    def _ring_address(self, rank: int) -> Address:
+        ring = self.rings[rank]
+        assert ring is not None, "all ranks have formed"
+        return ring.listener.address
+
     def _park_until_all_formed(self, rank: Rank) -> Awaitable[None]:
         """Park a rank that has formed. When the last has, all resume in ascending order."""
         parked, now = self._parked_at(ALL_FORMED, self._spec.nranks), self._cluster.loop.time()

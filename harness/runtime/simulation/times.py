@@ -127,7 +127,7 @@ def time_all_ranks(task: Task) -> Times:
         if task.spec.groups or task.needs_leads:
             ends_s = simulator.ends_s()
             leads_s.extend((ends_s.max() - ends_s).tolist())
-        if resolved.has_users_formation and not resolved.plan.gathers and simulator.ranks:
+        if not (resolved.has_computed_formation or resolved.plan.gathers) and simulator.ranks:
             kept = (map(type, rank.kept) for rank in simulator.ranks)
             formed = Formed(
                 tuple(simulator.formed_at_s), sum(StoreClient in types for types in kept)

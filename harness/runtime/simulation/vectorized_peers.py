@@ -176,7 +176,7 @@ def compute_lookup(cluster: SimulatedCluster, job: Job) -> Times | None:
     costs = replace(cluster.world.costs, listen_s=0.0)  # the store is running already
     lookups = [index for index, step in enumerate(plan.steps) if isinstance(step, Lookup)]
     connections = _kept_store_connections(cluster)
-    if lookups != [0] or plan.front is not None or connections not in (0, n):
+    if plan.has_own_lookup or lookups != [0] or plan.front is not None or connections not in (0, n):
         return None
     ranks, peers = np.divmod(all_pairs(plan.scripts(n).values()), n)
     if not len(ranks):

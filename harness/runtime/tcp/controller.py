@@ -281,6 +281,11 @@ class Controller(Supervisor):
                 self._handle_event(IsReady(name))
             case messages.Progress():
                 self._handle_progress(name, message)
+            case messages.Listening():
+                host = self.spec.host_map.beside(message.rank)
+                for worker, share in zip(self._workers, self.placement.shares, strict=True):
+                    if worker != name and share.start < host.stop and host.start < share.stop:
+                        self._site.rpc.send(worker, message)
             case messages.RingReport():
                 self._ring_reports[name] = message
                 self._check_ring()
@@ -553,9 +558,10 @@ class Controller(Supervisor):
     def _send_records(self) -> None:
         """Send the workers the addresses that their ranks will receive in AllGathers."""
         n, shares, addresses = self.spec.nranks, self.placement.shares, self._published_addresses()
-        gathers = [gather for gather in self._resolved.plan.gathers if gather.addresses]
+        plan = self._resolved.plan
+        gathers = [gather for gather in plan.gathers if gather.addresses]
         reach = max((max(gather.knows(n, self.spec.steps)) for gather in gathers), default=0)
-        if addresses is None or reach * len(shares) >= n // 2:
+        if addresses is None or plan.has_own_lookup or reach * len(shares) >= n // 2:
             self._site.send_records(messages.Records(addresses=addresses), self._workers)
             return
         # After a few steps a rank knows only its neighbours. All addresses would be a fifth of a
@@ -567,9 +573,10 @@ class Controller(Supervisor):
             self._site.rpc.send(name, records)
 
     def _published_addresses(self) -> bytes | None:
-        """Return the packed addresses of all ranks' listeners, in rank order; None if no AllGather
-        of the plan carries addresses.
+        """Return the packed addresses of all ranks' listeners, in rank order; None if neither an
+        AllGather of the plan nor its formation provides addresses.
         """
-        if not any(gather.addresses for gather in self._resolved.plan.gathers):
+        plan = self._resolved.plan
+        if not (plan.has_own_lookup or any(gather.addresses for gather in plan.gathers)):
             return None
         return b"".join(self._ring_reports[name].addresses for name in self._workers)

@@ -71,7 +71,11 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
     )
     kept_descriptors, kept_connections = _kept_connections(resolved)
     # Ranks that publish their addresses only for the lookup are all at the store at once.
-    waits_at_store = plan.has_lookup and not leaves_addresses_in_store(formation)
+    # For a lookup of its own, the formation may keep all that it has opened.
+    waits_at_store = plan.has_own_lookup or (
+        plan.has_lookup and not leaves_addresses_in_store(formation)
+    )
+    has_groups_at_store = "store" in groups.servers
     barrier_rounds = _barrier_rounds(resolved)
     p2p_descriptors = max(1 + peers if peers else 0, 2 if barrier_rounds else 0)
     barriers = communicators if groups.runs_full_init else 1
@@ -117,6 +121,9 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
         store_descriptors_per_rank=int(bool(groups.called_kinds))
         + int(has_second_connection)
         + int(waits_at_store),
+        ranks_per_store_client=(
+            1 if has_groups_at_store else plan.ranks_per_store_client(spec.ranks_per_host)
+        ),
         has_coordinating_rank=resolved.program is not None and resolved.program.is_async,
         windowable=formation.windowable,
         local_s=estimate_s(resolved, machine.cores_allowed or machine.cores_online or 1),
@@ -165,11 +172,15 @@ def _gather_demand(gather: Gather, nranks: int, steps: int | None) -> GatherDema
     any_block_bytes = 1  # only the numbers of blocks and messages are used
     traffic = schedule.traffic(nranks, rounds, any_block_bytes)
     is_cut_short = rounds < schedule.rounds(nranks)
-    has_peers_outside_ring = gather.has_peers(nranks)  # they get many records in one message
+    piece_bytes = None
+    if gather.is_coroutine:  # the ranks of a worker share a window
+        piece_bytes = 0
+    elif gather.has_peers(nranks):  # they get many records in one message
+        piece_bytes = PEER_CHUNK_BYTES
     return GatherDemand(
         record_bytes=gather.record_bytes,
         blocks=traffic.blocks if is_cut_short else None,  # None: one from every other rank
-        piece_bytes=PEER_CHUNK_BYTES if has_peers_outside_ring else None,
+        piece_bytes=piece_bytes,
         cut_through=schedule.flow == "cut-through",
         messages_per_block=traffic.messages / traffic.blocks if traffic.blocks else 1.0,
         tables=schedule.lanes if schedule.flow == "cut-through" else 1,
@@ -269,7 +280,8 @@ def can_keep_store_open(resolved: Resolved, machine: Machine) -> bool:
     that they need again to look up their peers. The store needs a descriptor for each of them.
     """
     has_framework_start_up = resolved.plan.front is not None
-    if not (has_framework_start_up or resolved.groups.called_kinds or resolved.plan.has_lookup):
+    needs_store_again = resolved.groups.called_kinds or resolved.plan.has_store_lookup
+    if not (has_framework_start_up or needs_store_again):
         return False
     needed = resolved.spec.nranks + Costs().reserve_descriptors
     return machine.nofile_hard is None or needed <= machine.nofile_hard

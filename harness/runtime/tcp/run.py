@@ -113,7 +113,7 @@ class TcpRun:
             prepare_directory(self._spec.out)
         keep_store = can_keep_store_open(resolved, machine)
         has_framework_start_up = resolved.plan.front is not None
-        if (has_framework_start_up or resolved.plan.has_lookup) and not keep_store:
+        if (has_framework_start_up or resolved.plan.has_store_lookup) and not keep_store:
             consequence = (
                 "PyTorch would keep them open."
                 if has_framework_start_up

@@ -26,7 +26,7 @@ import msgspec
 
 from emucoll.engine.gather import Engine
 from emucoll.engine.gather_loop import PIECE_BYTES
-from emucoll.errors import EmucollError, OverLimit, UsageError
+from emucoll.errors import EmucollError, LocalProtocolError, OverLimit, UsageError
 from emucoll.guard import guarded, memory_limit_bytes, stop_if_out_of_memory
 from emucoll.harness.exit_codes import UNDECIDED
 from emucoll.harness.results.vitals import CPU, MEMORY, Vitals
@@ -59,6 +59,7 @@ from emucoll.harness.spec.workloads import workload_of
 from emucoll.loading import look_in
 from emucoll.net.clock import TcpClock
 from emucoll.net.delay import make_network
+from emucoll.net.names import Binding, HostName
 from emucoll.net.waits import DirectTask, Gate
 from emucoll.programs.green import current_thread
 from emucoll.programs.ports import FolderPorts
@@ -151,6 +152,8 @@ class Worker:
         """The task of each rank by its slot; None unless it runs."""
         self._totals_s = array("d", bytes(8 * setup.count))
         """The total time of each rank, by slot; 0 until it has finished."""
+        self._listening_ranks: dict[HostName, Rank] = {}
+        """The rank of this worker at each name that other workers can see."""
         self._all_formed = Gate()
         self._is_ending = False
         """True once a rank has failed or the worker is closed. No further rank starts then."""
@@ -222,6 +225,8 @@ class Worker:
         match message:
             case messages.Start():
                 self._start(message)
+            case messages.Listening():
+                self._learn_name(message)
             case messages.Collect():  # on several hosts: all workers have finished
                 self._rpc.send(self._results)
             case messages.Records(file=str(file)):
@@ -253,6 +258,7 @@ class Worker:
             check_in=None if start.check_in_bytes is None else layout_of_size(start.check_in_bytes),
             attempt=self._setup.attempt,
         )
+        job.host_names.on_listen = self._announce_name
         self._initialization.start(job, unpack_unique_ids(start.group_ids))
         if (ranks := runner_of(self._spec).ranks) is not None:
             make_ranks: type[ProgramRanks] = resolve_name(ranks)
@@ -279,6 +285,24 @@ class Worker:
         self._admit_first(min(initial_ranks, self._own_rank_count))
         if not self._own_rank_count:  # all are external, so no rank will send this
             self._report_formed()
+
+    def _announce_name(self, slot: int, name: HostName, binding: Binding) -> None:
+        """Let the other workers of a rank's emulated host know that it listens at a name."""
+        first, count = self._setup.first, self._setup.count
+        host = self._initialization.job.host_ranks(first + slot)
+        if host.start < first or host.stop > first + count:
+            self._listening_ranks[name] = self._ranks[slot]
+            self._rpc.send(messages.Listening(rank=first + slot, name=name, binding=binding))
+
+    def _learn_name(self, message: messages.Listening) -> None:
+        """Enter a name at which a rank of another worker listens."""
+        try:
+            self._initialization.job.host_names.bind(message.name, message.binding)
+        except LocalProtocolError as error:
+            # If both ranks are in other workers, those report it.
+            if (rank := self._listening_ranks.get(message.name)) is not None:
+                rank.peer = None  # whom it waits for by now is not to blame
+                self._report_rank_failure(rank, error)
 
     def _begin_allgathers(self) -> None:
         """Release the ranks that wait for all others to form, and count the traffic from here."""

@@ -193,11 +193,19 @@ class _Job:
         plan, groups = self._resolved.plan, self._resolved.groups
         # The clients of a ring that forms through the store leave while others still come.
         groups_keep_store = "store" in groups.servers and self._spec.group_init != "ncclx"
-        if plan.front is not None or plan.has_lookup or groups_keep_store:
+        lookup_keeps_store = plan.has_lookup and "store" in plan.servers
+        if plan.front is not None or lookup_keeps_store or groups_keep_store:
             has_more_clients = groups.formation is not None and groups.formation.server == "store"
             exact = not (self._spec.groups and has_more_clients)
             basis = "The store needs one descriptor for its listener, and one for each rank."
             size = _Size(self._round_up(nofile), exact, basis)
+            if plan.has_own_lookup and plan.front is None and not groups_keep_store:
+                ranks = plan.ranks_per_store_client(self._resolved.spec.ranks_per_host)
+                basis = (
+                    "The size is estimated from the formation's store_clients_per_host, without "
+                    "which every rank counts as a client of the store."
+                )
+                size = _Size(self._round_up(nofile * ranks), False, basis)
             yield _Limit(key, nofile, "the store runs out of descriptors", setting, size)
         if of_ranks := self._descriptors_of_ranks(nofile):
             yield _Limit(key, nofile, "the ranks run out of descriptors", setting, of_ranks)

@@ -56,7 +56,11 @@ def _can_share(task: Task) -> bool:
     is_plain = not (task.spec.groups or task.all_ranks or task.setting.jitter)
     if not (is_plain and workload_of(task.spec).supports("allgather")):
         return False
-    return task.spec.allgather != NO_ALLGATHER and resolve(task.spec).has_users_formation
+    if task.spec.allgather == NO_ALLGATHER:
+        return False
+    resolved = resolve(task.spec)
+    # A formation's own lookup needs the connections and the state of its ranks.
+    return not (resolved.has_computed_formation or resolved.plan.has_own_lookup)
 
 
 def _after(task: Task, formation: Times) -> Task:
