@@ -49,7 +49,7 @@ class HostLeaders(Formation):
         role = Leader(rank, job) if r == job.host_ranks(r)[0] else Member(rank, job)
         await role.publish(listener.address)
         with rank.span(role.asking_phase):
-            [successor] = await role.look_up([following])
+            [successor] = await role.resolve([following])
         if job.keeps_store:  # `provide_addresses` follows
             rank.kept = (*rank.kept, role)
         else:
@@ -65,7 +65,7 @@ class HostLeaders(Formation):
     ) -> Sequence[Address]:
         """See Formation.provide_addresses."""
         [role] = (kept for kept in rank.kept if isinstance(kept, Leader | Member))
-        addresses = await role.look_up(peers)
+        addresses = await role.resolve(peers)
         role.close()
         return addresses
 
@@ -88,7 +88,7 @@ class Member:
             self._link = await connect_on_host(rank, _LEADER, self._job)
             await self._link.send(_pack_numbers([rank.rank]) + pack_address(address))
 
-    async def look_up(self, peers: Sequence[int]) -> list[Address]:
+    async def resolve(self, peers: Sequence[int]) -> list[Address]:
         """Ask the leader for the addresses of some ranks. The leader expects this of all members at
         once, even of those that need none.
         """
@@ -138,7 +138,7 @@ class Leader:
             value = self._tables[host].ljust(job.max_host_ranks * ADDRESS_BYTES, b"\0")
             await self._store.set(_host_key(job.comm, host), value)
 
-    async def look_up(self, peers: Sequence[int]) -> list[Address]:
+    async def resolve(self, peers: Sequence[int]) -> list[Address]:
         """Answer one request of each member, and return the addresses of this rank's own peers."""
         requests = {}
         for member, link in self._links.items():

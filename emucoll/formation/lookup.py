@@ -12,6 +12,14 @@ from emucoll.net.base import Address
 from emucoll.rank import Job, Rank
 from emucoll.wire.address import ADDRESS_BYTES, pack_address
 
+PROVIDE_ADDRESSES = (
+    "To spare the store that, let the formation provide the addresses with the method "
+    "provide_addresses, as --formation host-leaders does."
+)
+"""The advice where the lookup in the store takes much time."""
+LARGE_SHARE_OF_LOOKUP = 1 / 3
+"""From this share on, it can be the largest of the formation, the lookup and the AllGather."""
+
 
 def leaves_addresses_in_store(formation: Formation) -> bool:
     """Return whether the store is known to have every rank's address once the ring has formed."""

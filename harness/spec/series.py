@@ -39,7 +39,7 @@ def series_names(specs: tuple[Spec, ...]) -> dict[Spec, str]:
         if field not in _IN_THE_LABEL and len({repr(getattr(key, field)) for key in series}) > 1
     ]
     return {
-        key: " ".join([workload_of(key).identity(series), *_format_fields(key, differing_fields)])
+        key: " ".join([workload_of(key).identity(series), *format_fields(key, differing_fields)])
         for key in series
     }
 
@@ -62,7 +62,7 @@ def explain_real_switch(specs: Iterable[Spec]) -> str | None:
     )
 
 
-def _format_fields(spec: Spec, fields: list[str]) -> list[str]:
+def format_fields(spec: Spec, fields: list[str]) -> list[str]:
     """Return a text such as `record-bytes 64` for each of these fields that is not None."""
     values = ((field, getattr(spec, field)) for field in fields)
     return [f"{field.replace('_', '-')} {value}" for field, value in values if value is not None]

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from statistics import median
 
+from emucoll.formation.lookup import LARGE_SHARE_OF_LOOKUP, PROVIDE_ADDRESSES
 from emucoll.harness.formatting import format_bytes, format_duration, pluralize
 from emucoll.harness.report.common import describe_environment, describe_saving
 from emucoll.harness.report.model import Block, Missing, Report, Section, Statement, labelled
@@ -196,8 +197,12 @@ class RunReporter:
                     "computation that was timed beforehand (charged)."
                 )
         store = result.work.store
-        has_lookup = any(phase.name == ADDRESSES for phase in result.phases)
-        if has_lookup and store is not None and (store.connections or 0) >= 2 * spec.nranks:
+        clients = 0 if store is None else store.connections or 0
+        lookups_s = [phase.max_s or 0.0 for phase in result.phases if phase.name == ADDRESSES]
+        is_slow = sum(lookups_s) > LARGE_SHARE_OF_LOOKUP * (result.total_s or 0.0)
+        if is_slow and clients >= spec.nranks > spec.host_map.count and result.kind != "measured":
+            yield f"Every rank asks the store for its peers in {ADDRESSES}. {PROVIDE_ADDRESSES}"
+        if lookups_s and clients >= 2 * spec.nranks:
             yield (
                 f"Each rank connects to the store again in {ADDRESSES}, to look up its peers. "
                 "A formation avoids that if it leaves its StoreClient open in rank.kept."

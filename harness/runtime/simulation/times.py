@@ -56,6 +56,7 @@ class Times(NamedTuple):
     """The time until the last rank has formed the ring."""
     lookup_s: float = 0.0
     """The time from then until the last rank has the addresses of its peers."""
+    has_store_lookup: bool = False
     formed: Formed | None = None
     """Where other simulations can begin, if this was one of a formation alone."""
     error: str | None = None
@@ -161,6 +162,7 @@ def time_all_ranks(task: Task) -> Times:
         allgather_s=allgather_s,
         formation_s=result.formation.seconds if result.formation else None,
         lookup_s=sum(longest_s.get(phase, 0.0) for phase in lookups),
+        has_store_lookup=resolved.plan.has_store_lookup,
         formed=formed,
         counts={**earlier.counts, **count_work(resolved, result.work.ranks)},
     )

@@ -13,6 +13,7 @@ FORMATION, ALGORITHM = "formation", "algorithm"
 GROUPS = "groups"
 """The name for everything that ranks do for their process groups."""
 FORM, LOOK_UP, CONNECT_PEERS = "form", "look_up", "connect_peers"
+OWN_LOOKUP = "provide_addresses"
 """The operations that emucoll does without a line of the user's on the stack. Each is the name of
 the function that does it.
 """

@@ -21,6 +21,7 @@ from emucoll.harness.scaling.profile.phases import (
     FORMATION,
     LOOK_UP,
     MERGED_GATHERS,
+    OWN_LOOKUP,
     SERVER_PHASE,
     GroupPhase,
     parse_group_phase,
@@ -43,6 +44,7 @@ MAX_LAWS = 3
 _STEPS_OF_EMUCOLL = {
     FORM: "the formation of the ring",
     LOOK_UP: "the exchange of addresses",
+    OWN_LOOKUP: "the formation's lookup of addresses",
     CONNECT_PEERS: "the set-up of the connections to peers",
 }
 """Words for the operations that are named after emucoll's functions, which no user calls."""

@@ -89,6 +89,7 @@ def extrapolate(task: Task, simulate: Callable[[Task], Times]) -> Times:
         within=formed.within | {phase: outer} | dict.fromkeys(parts_s, phase),
         allgather_s=allgather_s,
         lookup_s=extra_s - allgather_s,
+        has_store_lookup=times.has_store_lookup,
         extrapolated_from=task.extrapolate_from,
     )
 

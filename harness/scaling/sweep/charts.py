@@ -9,7 +9,8 @@ from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Report, Section, Text
 from emucoll.harness.results.phases import AFTER_LAST
 from emucoll.harness.results.schema import MetricKind, RunResult
-from emucoll.harness.scaling.sweep.choice import describe_times, format_time
+from emucoll.harness.scaling.sweep.choice import describe_times, format_time, split_time
+from emucoll.harness.scaling.sweep.comparisons import Comparison, split_comparisons
 from emucoll.harness.scaling.sweep.growth import fit_metric
 from emucoll.harness.scaling.sweep.ranking import group_repeats, rank_runs
 from emucoll.harness.scaling.sweep.report import build_report
@@ -19,6 +20,8 @@ from emucoll.harness.scaling.sweep.verdict import SHARED_CORES
 from emucoll.harness.scaling.sweep.workloads import sweep_of
 
 _ALLGATHER_TIME = "Time in the AllGather, mean per rank"
+_PARTS = ("formation", "lookup of addresses", "AllGather")
+_TRANSPARENT = "rgba(0,0,0,0)"
 _SYMBOLS = ("circle", "square", "diamond", "cross", "triangle-up", "star")
 _TITLES = {
     "rounds": "Steps of the AllGather",
@@ -40,7 +43,7 @@ def sweep_page(result: SweepResult) -> Report:
     assert spec is not None, "a sweep that has run has a spec"
     runs = dict(zip(list_points(spec), result.points, strict=True))
     # The ranking comes before the failed runs too, which the verdict has named already.
-    ranking = _ranking_section(result.ranking or rank_runs(spec, runs))
+    ranking = _ranking_section(result.ranking or rank_runs(spec, runs), spec)
     report = replace(report, sections=[ranking, *report.sections])
     fits = _worth_showing(spec, [*_allgather_fits(spec, runs), *result.laws])
     if not fits:
@@ -55,30 +58,66 @@ def sweep_page(result: SweepResult) -> Report:
     return report.with_sections(section, before="numbers")
 
 
-def _ranking_section(ranking: Sequence[Standing]) -> Section | None:
-    """Return a bar for each combination that has a time, in the order of the verdict."""
+def _ranking_section(ranking: Sequence[Standing], spec: SweepSpec) -> Section | None:
+    """Return a chart for each comparison that has a time."""
     timed = [standing for standing in ranking if standing.seconds is not None]
     if len(timed) < 2:
         return None
+    blocks: list[Block] = []
+    if any(map(split_time, timed)):
+        blocks.append(Legend(list(zip(_PARTS, charts.PALETTE, strict=False))))
+    for number, comparison in enumerate(split_comparisons(timed, spec)):
+        blocks.append(_ranking_chart(f"ranking-{number}" if number else "ranking", comparison))
+    return Section("ranking", f"Ranking by {describe_times(timed)}", blocks)
+
+
+def _ranking_chart(name: str, comparison: Comparison) -> Chart:
+    """Return a bar for each combination, in the order of the verdict."""
+    standings = comparison.standings
     bars, colours = [], []
-    for standing in timed:
-        words, colour = format_time(standing, timed), charts.OTHER
-        if standing.allgather_s is not None:
-            words += f" (AllGather {format_duration(standing.allgather_s)})"
+    for standing, label in zip(standings, comparison.short_names(), strict=True):
+        words, colour = format_time(standing, standings), charts.OTHER
         if standing.failure is not None:
             words, colour = f"ruled out, {words}", charts.BAD
+        elif split_time(standing) is not None:
+            colour = _TRANSPARENT  # its parts show through
         elif standing.is_best and standing.kind != "measured":  # that says little about a cluster
-            colour = charts.PALETTE[0]
-        bars.append((standing.of, standing.seconds or 0.0, words))
+            colour = charts.PALETTE[3]
+        bars.append((label, standing.seconds or 0.0, words))
         colours.append(colour)
     figure = charts.ranked_bars(bars, "seconds", colours, tickformat=",~r")
-    ranges = ((standing.seconds or 0.0, standing.low_s, standing.high_s) for standing in timed)
-    figure["data"][0]["error_x"] = charts.error_bars(ranges) | {"color": charts.TEXT}
+    ranges = ((each.seconds or 0.0, each.low_s, each.high_s) for each in standings)
+    [totals] = figure["data"]
+    totals["error_x"] = charts.error_bars(ranges) | {"color": charts.TEXT}
+    if parts := _part_bars(standings, totals["width"]):
+        totals["hoverinfo"] = "skip"
+        figure["data"], figure["layout"]["barmode"] = [*parts, totals], "overlay"
     caption = "The times of the runs, with the range of their repeats. Nothing was projected."
-    if timed[0].kind == "projected":
+    if standings[0].kind == "projected":
         caption = "The projected time until the last rank has finished, with its 90% interval."
-    chart = Chart("ranking", figure, charts.ranked_bars_height_px(len(bars)), caption)
-    return Section("ranking", f"Ranking by {describe_times(timed)}", [chart])
+    if comparison.conditions:
+        caption = f"With {comparison.conditions}. {caption}"
+    return Chart(name, figure, charts.ranked_bars_height_px(len(bars)), caption)
+
+
+def _part_bars(standings: Sequence[Standing], width: float) -> list[Json]:
+    """Return a trace for each of `_PARTS`, whose bars begin where those of the one before end."""
+    rows = {row: parts for row, parts in enumerate(map(split_time, standings)) if parts is not None}
+    if not rows:
+        return []
+    return [
+        charts.horizontal_bars(
+            name=part,
+            y=list(rows),
+            x=[parts[index] for parts in rows.values()],
+            base=[sum(parts[:index]) for parts in rows.values()],
+            width=width,
+            marker=charts.flat_fill(charts.PALETTE[index]),
+            hovertext=[f"{part}: {format_duration(parts[index])}" for parts in rows.values()],
+            hoverinfo="text",
+        )
+        for index, part in enumerate(_PARTS)
+    ]
 
 
 def _allgather_fits(spec: SweepSpec, runs: Mapping[Point, RunResult]) -> list[Law]:

@@ -1,12 +1,19 @@
 """Puts the ranking of a sweep into words: what to choose, and what that choice rests on."""
 
+import math
 from collections.abc import Iterator, Sequence
-from itertools import groupby
 
+from emucoll.formation.lookup import LARGE_SHARE_OF_LOOKUP, PROVIDE_ADDRESSES
 from emucoll.harness.formatting import format_duration, join_words, pluralize
 from emucoll.harness.report.model import Row, Statement, Table, labelled
 from emucoll.harness.results.schema import MIN_RATIO
 from emucoll.harness.scaling.project.verdict import ERROR_ON_CLUSTERS, explain_two_way_rings
+from emucoll.harness.scaling.sweep.comparisons import (
+    Comparison,
+    Winner,
+    find_winners,
+    split_comparisons,
+)
 from emucoll.harness.scaling.sweep.schema import Standing, SweepResult
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_combinations
 from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY
@@ -17,7 +24,9 @@ _NOT_PROJECTED = ("steps", "inject", "store", "root", "hop_delay", "restarts", "
 """The options that change what the ranks of a run do, and that a projection does not have."""
 
 
-def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[Statement]:
+def describe_choice(
+    result: SweepResult, spec: SweepSpec, by_runs: Sequence[Standing]
+) -> list[Statement]:
     """Name the best combination of each comparison, and rank all. `by_runs` is the ranking by the
     times of the runs, which also stands in for the one that an earlier release did not save.
     """
@@ -25,19 +34,23 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
     is_projected = ranking[0].kind == "projected"
     if len(ranking) == 1 and not is_projected:
         return [Statement("largest", _describe_only(ranking[0]))]
-    comparisons = [
-        list(group) for _, group in groupby(ranking, lambda standing: standing.comparison)
-    ]
-    leads = [_describe_lead(comparison) for comparison in comparisons if len(comparison) > 1]
+    comparisons = split_comparisons(ranking, spec)
+    leads: list[str] = []
+    times: list[str] = []
+    for comparison in comparisons:
+        if len(comparison.standings) > 1:
+            winners = [_describe_winner(winner, comparison) for winner in find_winners(comparison)]
+            leads += [*winners, _describe_lead(comparison.standings, has_winner=bool(winners))]
+        times += _describe_leaders(comparison.standings)
     if leads and any(standing.kind == "measured" for standing in ranking):
         leads.append("Times on this machine name no winner for a cluster.")
-    text = f"By {describe_times(ranking)}:"
-    if len(comparisons) > 1:
-        text = (
-            f"By {describe_times(ranking)}. The places count only among combinations with the same "
-            "kind of workload, world, cluster, record size, --steps and --real."
-        )
-    table = _ranking_table(comparisons, by_runs if is_projected else ())
+    tables: list[Statement] = []
+    for comparison in comparisons:
+        text = f"By {describe_times(comparison.standings)}:"
+        if comparison.conditions:
+            text = f"With {comparison.conditions}, by {describe_times(comparison.standings)}:"
+        table = _ranking_table(comparison, by_runs if is_projected else ())
+        tables.append(Statement("" if tables else "ranking", text, table=table, keeps_table=True))
     failures = (
         f"{standing.of} is ruled out: {standing.failure}."
         for standing in ranking
@@ -45,11 +58,22 @@ def describe_choice(result: SweepResult, by_runs: Sequence[Standing]) -> list[St
     )
     return [
         *labelled("best" if is_projected else "fastest", leads),
-        *labelled("time", (text for group in comparisons for text in _describe_leaders(group))),
-        Statement("ranking", text, table=table, keeps_table=True),
+        *labelled("time", [*times, *_describe_lookup(comparisons)]),
+        *tables,
         *labelled("limits", (_describe_unfinished(row) for row in ranking if row.unfinished)),
         *labelled("avoid", failures),
     ]
+
+
+def _describe_winner(winner: Winner, comparison: Comparison) -> str:
+    """Say that a formation or an AllGather is the right choice, whatever it is combined with."""
+    noun = "formation" if winner.field == "formation" else "AllGather"
+    scope = f" with {comparison.conditions}" if comparison.conditions else ""
+    text = f"The {noun} {winner.name} is the fastest in every pairing{scope}."
+    if not winner.leads:
+        return f"{text} The others are ruled out."
+    factors = dict.fromkeys(f"{lead:.3g}" for lead in (min(winner.leads), max(winner.leads)))
+    return f"{text} The next needs {' to '.join(factors)} times as long."
 
 
 def _describe_leaders(comparison: Sequence[Standing]) -> Iterator[str]:
@@ -74,15 +98,36 @@ def _describe_leaders(comparison: Sequence[Standing]) -> Iterator[str]:
 
 def _describe_parts(standing: Standing) -> str | None:
     """Say where the projected time of a formation with an AllGather goes."""
+    if (parts_s := split_time(standing)) is None:
+        return None
+    formation_s, lookup_s, rest_s = parts_s
+    parts = [f"{format_duration(formation_s)} to form the ring"]
+    if lookup_s:
+        parts.append(f"{format_duration(lookup_s)} to look up addresses")
+    parts.append(f"{format_duration(rest_s)} more for the AllGather")
+    return f"{standing.of} takes {join_words(parts)}."
+
+
+def split_time(standing: Standing) -> tuple[float, float, float] | None:
+    """Return the projected seconds of the formation, the lookup and the AllGather, if known."""
     if standing.seconds is None or standing.formation_s is None or standing.allgather_s is None:
         return None
     lookup_s = standing.lookup_s or 0.0
-    parts = [f"{format_duration(standing.formation_s)} to form the ring"]
-    if lookup_s:
-        parts.append(f"{format_duration(lookup_s)} to look up addresses")
     rest_s = max(0.0, standing.seconds - standing.formation_s - lookup_s)
-    parts.append(f"{format_duration(rest_s)} more for the AllGather")
-    return f"{standing.of} takes {join_words(parts)}."
+    return standing.formation_s, lookup_s, rest_s
+
+
+def _describe_lookup(comparisons: Sequence[Comparison]) -> Iterator[str]:
+    """Name the way out if emucoll's lookup takes a large share of a combination's time."""
+    formations = []
+    for comparison in comparisons:
+        for standing in comparison.standings:
+            share = (standing.lookup_s or 0.0) / (standing.seconds or math.inf)
+            if standing.has_store_lookup and share > LARGE_SHARE_OF_LOOKUP and comparison.specs:
+                formations.append(comparison.specs[standing.of].formation)
+    if formations:
+        names = join_words(list(dict.fromkeys(formations)))
+        yield f"With {names}, every rank asks the store for its peers. {PROVIDE_ADDRESSES}"
 
 
 def _describe_unfinished(standing: Standing) -> str:
@@ -189,8 +234,10 @@ def _describe_only(standing: Standing) -> str:
     return f"At {size} ({standing.kind}), {standing.of} took {format_time(standing)}."
 
 
-def _describe_lead(comparison: Sequence[Standing]) -> str:
-    """Say which of some alternatives is the best, or that there is no clear winner."""
+def _describe_lead(comparison: Sequence[Standing], has_winner: bool) -> str:
+    """Say which of some alternatives is the best, or that they are too close. `has_winner` is true
+    if the verdict has already chosen a formation or an AllGather.
+    """
     best = [standing for standing in comparison if standing.is_best]
     if not best and any(standing.unfinished for standing in comparison):
         return "emucoll cannot name a winner, because no working combination reached the target."
@@ -201,10 +248,8 @@ def _describe_lead(comparison: Sequence[Standing]) -> str:
     if any(standing.nranks != first.nranks for standing in best):
         return f"{names} cannot be compared, because they have no size in common."
     if first.kind == "projected" and len(best) > 1:
-        return (
-            f"There is no clear winner. At {size}, {names} are within the model's uncertainty of "
-            "each other."
-        )
+        text = f"At {size}, {names} are within the model's uncertainty of each other."
+        return text if has_winner else f"There is no clear winner. {text}"
     if len(best) > 1:
         return f"In the runs of {size} ({first.kind}), {names} were too close to call."
     text = f"In the runs of {size} ({first.kind}), {names} took {format_time(first)}."
@@ -221,9 +266,10 @@ def _describe_lead(comparison: Sequence[Standing]) -> str:
     return text
 
 
-def _ranking_table(comparisons: Sequence[Sequence[Standing]], by_runs: Sequence[Standing]) -> Table:
+def _ranking_table(comparison: Comparison, by_runs: Sequence[Standing]) -> Table:
     """Return a row for each combination. A projected ranking has the times `by_runs` beside it."""
-    ranking = [standing for comparison in comparisons for standing in comparison]
+    ranking = comparison.standings
+    by_runs = [standing for standing in by_runs if standing.comparison == ranking[0].comparison]
     head = ["combination", "time"]
     has_allgathers = any(standing.allgather_s is not None for standing in ranking)
     if by_runs:
@@ -233,14 +279,13 @@ def _ranking_table(comparisons: Sequence[Sequence[Standing]], by_runs: Sequence[
         head.append(f"{what}\nat {size}" if size else f"{what}\nof the runs")
     of_runs = {standing.of: standing for standing in by_runs}
     rows: list[Row] = []
-    for comparison in comparisons:
-        for index, standing in enumerate(comparison):
-            row = [f"{_place(standing, index)} {standing.of}", format_time(standing, ranking)]
-            if by_runs:
-                row.append(_format_durations(standing.low_s, standing.high_s))
-                row += [_format_durations(standing.allgather_s)] if has_allgathers else []
-                row.append(format_time(of_runs[standing.of], by_runs))
-            rows.append(row)
+    for index, (standing, name) in enumerate(zip(ranking, comparison.names(), strict=True)):
+        row = [f"{_place(standing, index)} {name}", format_time(standing, ranking)]
+        if by_runs:
+            row.append(_format_durations(standing.low_s, standing.high_s))
+            row += [_format_durations(standing.allgather_s)] if has_allgathers else []
+            row.append(format_time(of_runs[standing.of], by_runs))
+        rows.append(row)
     return Table(head, rows)
 
 

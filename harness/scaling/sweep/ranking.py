@@ -5,6 +5,7 @@ here: `target.py` replaces the times of the runs with projected ones where it ca
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import groupby
 from statistics import median
 
 from msgspec.structs import replace
@@ -20,32 +21,39 @@ from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.workloads import workload_of
 
 IsClose = Callable[[Standing, Standing], bool]
-"""A function that receives the fastest combination and a slower one, and returns whether the
+"""A function that receives a combination and a slower one, and returns whether the
 difference is too small to rely on.
+"""
+CONDITIONS = ("real", "world", "cluster", "record_bytes", "steps")
+"""The options that alternatives must share. That smaller records are faster, for example, is no
+reason to choose them.
 """
 
 
 def rank(standings: Iterable[Standing], is_close: IsClose) -> list[Standing]:
     """Return the combinations of each comparison, the fastest first and the failing ones last,
-    with `is_best` set.
+    with `is_best` and `faster_than` set.
     """
 
     def order(standing: Standing) -> tuple[int, bool, bool, int, float]:
         fails, seconds = standing.failure is not None, standing.seconds
         return standing.comparison, fails, seconds is None, -standing.nranks, seconds or 0.0
 
-    ranking = []
-    fastest: dict[int, Standing] = {}
-    for standing in sorted(standings, key=order):
-        is_best = False
-        if standing.failure is None and standing.seconds is not None:
-            first = fastest.setdefault(standing.comparison, standing)
+    ordered = sorted(standings, key=order)
+    ranking = {standing.of: standing for standing in ordered}
+    working = (each for each in ordered if each.failure is None and each.seconds is not None)
+    for _, group in groupby(working, lambda standing: standing.comparison):
+        comparison = list(group)
+        for index, standing in enumerate(comparison):
             # The times of different sizes cannot show that one combination is slower.
-            is_best = (
-                first is standing or first.nranks != standing.nranks or is_close(first, standing)
-            )
-        ranking.append(replace(standing, is_best=is_best))
-    return ranking
+            slower = [
+                other.of
+                for other in comparison[index + 1 :]
+                if other.nranks == standing.nranks and not is_close(standing, other)
+            ]
+            is_best = standing.of not in ranking[comparison[0].of].faster_than
+            ranking[standing.of] = replace(standing, is_best=is_best, faster_than=slower)
+    return list(ranking.values())
 
 
 def rank_runs(spec: SweepSpec, runs: Mapping[Point, RunResult]) -> list[Standing]:
@@ -81,11 +89,9 @@ def group_repeats(
 
 
 def _conditions(spec: Spec) -> tuple[object, ...]:
-    """Return what combinations must share to be alternatives. That smaller records are faster, for
-    example, is no reason to choose them.
-    """
+    """Return what combinations must share to be alternatives."""
     workload = type(workload_of(spec))
-    return workload, spec.real, spec.world, spec.cluster, spec.record_bytes, spec.steps
+    return workload, *(getattr(spec, field) for field in CONDITIONS)
 
 
 def _describe_failure(by_size: Mapping[int, Sequence[RunResult]]) -> str | None:

@@ -63,6 +63,8 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     """True for the fastest combination of a comparison, and for those that are too close to it to
     call. It says nothing about the target unless `kind` is `projected`.
     """
+    faster_than: list[str] = []
+    """The working combinations of its comparison that are slower by more than a close call."""
     failure: str | None = None
     """Why the combination is ruled out: a run has failed, or the job would fail at the target."""
     kind: Kind | None = None
@@ -83,6 +85,8 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     """The projected time until the last rank has formed the ring."""
     lookup_s: float | None = None
     """The projected time from then until the last rank has the addresses of its peers."""
+    has_store_lookup: bool = False
+    """Whether every rank asks the store for these, because the formation does not provide them."""
     unfinished: str | None = None
     """Why the target was not simulated to its end. The times are then extrapolated, or missing."""
     extrapolated_from: list[int] = []

@@ -197,6 +197,7 @@ def _with_estimate(standing: Standing, estimate: Estimate) -> Standing:
         high_s=high_s,
         formation_s=times.formation_s,
         lookup_s=times.lookup_s,
+        has_store_lookup=times.has_store_lookup,
         allgather_s=times.allgather_s,
         extrapolated_from=list(times.extrapolated_from),
         counts=dict(times.counts),

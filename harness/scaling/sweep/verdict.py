@@ -36,7 +36,7 @@ def build_verdict(
     if any(run.ok for run in runs.values()):
         by_runs = rank_runs(spec, runs)
         findings = [
-            *describe_choice(result, by_runs),
+            *describe_choice(result, spec, by_runs),
             *explain_ranking(result, spec),
             *describe_target(result, spec, by_runs),
         ]

@@ -1,5 +1,6 @@
 """Says why a line of the user's code takes its time, and what would help."""
 
+from emucoll.formation.lookup import PROVIDE_ADDRESSES
 from emucoll.harness.formatting import format_size
 from emucoll.harness.results.analysis.curves import ONE
 from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
@@ -11,7 +12,7 @@ from emucoll.harness.scaling.profile.known_bottlenecks import (
     SUPERLINEAR_TRAFFIC,
     Bottleneck,
 )
-from emucoll.harness.scaling.profile.phases import CONNECT_PEERS, FORM, LOOK_UP
+from emucoll.harness.scaling.profile.phases import CONNECT_PEERS, FORM, LOOK_UP, OWN_LOOKUP
 
 _LOCKING_OPERATIONS = ("compare_set", "add", "queue_pop", "lock")
 _READING_OPERATIONS = ("get", "wait", "check")
@@ -38,7 +39,11 @@ _WORK_OF_EMUCOLL = {
     LOOK_UP: Bottleneck(
         "Before the AllGather, each rank asks the store for the addresses of its peers, and the "
         "store serves one request after another.",
-        "Let each rank exchange blocks with fewer peers.",
+        PROVIDE_ADDRESSES,
+    ),
+    OWN_LOOKUP: Bottleneck(
+        "Before the AllGather, emucoll's formation finds the addresses of each rank's peers.",
+        "Let each host exchange blocks with fewer other hosts.",
     ),
     CONNECT_PEERS: Bottleneck(
         "Before the AllGather, each rank connects to each of its peers.",

@@ -7,12 +7,13 @@ from emucoll.harness.scaling.profile.causes.measure.calls import SLEEP, Kind
 from emucoll.harness.scaling.profile.causes.measure.observation import Observation
 from emucoll.harness.scaling.profile.causes.measure.path_times import CauseTime
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
-from emucoll.harness.scaling.profile.phases import CONNECT_PEERS, FORM, LOOK_UP
+from emucoll.harness.scaling.profile.phases import CONNECT_PEERS, FORM, LOOK_UP, OWN_LOOKUP
 from emucoll.harness.scaling.profile.schema import SeenStacks, StackTime
 
 _OPERATIONS = {
     FORM: "formation",
     LOOK_UP: "lookup of addresses",
+    OWN_LOOKUP: "lookup of addresses",
     CONNECT_PEERS: "connections to peers",
 }
 _KINDS: dict[Kind, str] = {

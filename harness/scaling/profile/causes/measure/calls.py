@@ -26,6 +26,7 @@ from emucoll.harness.scaling.profile.phases import (
     FORM,
     FORMATION,
     LOOK_UP,
+    OWN_LOOKUP,
 )
 from emucoll.harness.scaling.profile.source_lines import users_functions
 from emucoll.harness.scaling.profile.spec import NO_ALLGATHER, ProfileSpec
@@ -37,7 +38,7 @@ from emucoll.programs.program import PROGRAM
 COMPUTE, CONNECT, SLEEP, TIMEOUT, LISTEN = "compute", "connect", "sleep", "timeout", "listen"
 EXCHANGE = "comm"
 """The operation of an AllGather's sends and receives."""
-STEPS_OF_EMUCOLL = (FORM, LOOK_UP, CONNECT_PEERS)
+STEPS_OF_EMUCOLL = (FORM, LOOK_UP, OWN_LOOKUP, CONNECT_PEERS)
 _USER, _EXCHANGE_FUNCTION = Owner.USER, Comm._exchange.__name__
 Kind: TypeAlias = Literal[
     "store-cpu",
@@ -94,11 +95,14 @@ class UsersCode:
         """The line that gets each operation which emucoll does for the user's code."""
         resolved = resolve(self._spec.virtual_run_spec(min(self._spec.n)))
         entry = defining_line(users_functions(resolved)[0])
-        lines = dict.fromkeys((CONNECT, FORM, LOOK_UP, CONNECT_PEERS), entry)
+        lines = dict.fromkeys((CONNECT, *STEPS_OF_EMUCOLL), entry)
         if self._spec.workload.forms_ring:
             # A subclass of the user's may inherit `form`, and is then the better place to look.
             if not is_path(resolved.spec.formation):
                 lines[FORM] = defining_line(type(resolved.plan.formation).form)
+                if resolved.plan.has_own_lookup:
+                    method = type(resolved.plan.formation).provide_addresses
+                    lines[OWN_LOOKUP] = defining_line(method)
             for gather in resolved.plan.gathers:
                 if isinstance(gather.schedule, CoroutineAllGather):
                     line = defining_line(gather.schedule.function)
