@@ -133,6 +133,26 @@ def two_way_ring(*figures: Figure) -> None:
         figure.pairs.append(pair)
 
 
+def coroutines(*figures: Figure) -> None:
+    """AllGathers of 24,576 ranks that are written as coroutines, after `host-leaders`, against the
+    pipelined ring and the C program, which move the same bytes.
+    """
+
+    def run(allgather: str) -> tuple[float, float]:
+        result = emucoll(24576, "--formation", "host-leaders", "--allgather", allgather)
+        cpu_s = sum(role["cpu_s"] for role in result["work"].values() if role)
+        return cpu_s, result["allgathers"][0]["seconds"]
+
+    ring_cpu_s, _ = run("ring-pipelined")
+    limit_s = c_program("allgather_limit", 24576)["seconds"]
+    pairs = []
+    for allgather in ("hierarchical", "examples.allgathers:rack_tree"):
+        cpu_s, gather_s = run(allgather)
+        pairs += [(cpu_s, ring_cpu_s), (gather_s, limit_s)]
+    for figure, pair in zip(figures, pairs, strict=True):
+        figure.pairs.append(pair)
+
+
 def noisy_ring(by_rate: Figure, by_base: Figure) -> None:
     """Transfers (a size and a block) a second of one core, of a ring in virtual time with noise of
     its own for every message.
@@ -178,6 +198,12 @@ LARGE: Benchmarks = {
         Figure("two-way ring, the AllGather: wall ÷ ring-pipelined", "<= 1.1", "s"),
         Figure("two-way ring, the AllGather: wall ÷ C", "<= 1.25", "s"),
         Figure("two-way ring: memory per rank ÷ 14 KiB", "<= 1", "bytes"),
+    ],
+    coroutines: [
+        Figure("coroutine hierarchical, the run: CPU ÷ ring-pipelined", "<= 2", "s"),
+        Figure("coroutine hierarchical, the AllGather: wall ÷ C", "<= 4", "s"),
+        Figure("coroutine rack_tree, the run: CPU ÷ ring-pipelined", "<= 2", "s"),
+        Figure("coroutine rack_tree, the AllGather: wall ÷ C", "<= 4", "s"),
     ],
     main_job: [
         Figure(f"the demo's run: wall ÷ {BASE}", NO_WORSE, "s"),

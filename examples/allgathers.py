@@ -2,6 +2,7 @@
 
 emucoll run -np 1024 --allgather examples.allgathers:recursive_doubling
 emucoll run -np 1024 --allgather examples.allgathers:hierarchical
+emucoll run -np 1024 --allgather examples.allgathers:rack_tree
 """
 
 from emucoll.collectives import Comm
@@ -43,3 +44,22 @@ async def hierarchical(comm: Comm) -> None:
         distance *= 2
     for rank in others:
         await comm.send(rank, comm.have - rank)
+
+
+RACK = 72
+
+
+async def rack_tree(comm: Comm) -> None:
+    """Gather on each rack's first rank, then go up a binary tree of the racks, and back down."""
+    rack, seat = divmod(comm.rank, RACK)
+    head, racks = rack * RACK, -(-comm.nranks // RACK)
+    if seat:
+        await comm.sendrecv(head, comm.rank)
+        return
+    members = range(head + 1, min(head + RACK, comm.nranks))
+    children = [child * RACK for child in (2 * rack + 1, 2 * rack + 2) if child < racks]
+    theirs = {peer: await comm.recv(peer) for peer in (*members, *children)}
+    if rack:
+        await comm.sendrecv((rack - 1) // 2 * RACK, comm.have)
+    for peer in (*children, *members):
+        await comm.send(peer, comm.have - theirs[peer])

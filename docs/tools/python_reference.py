@@ -38,12 +38,15 @@ SECTIONS: dict[str, dict[str, str]] = {
     },
     "Formations": {
         "emucoll.formation.base:Formation": "server windowable unformed_descriptors "
-        "formed_descriptors listeners ranks_per_root form",
-        "emucoll.rank:Rank": "rank network clock random span",
-        "emucoll.rank:Job": "nranks comm store roots deadline_s",
+        "formed_descriptors listeners store_clients_per_host ranks_per_root form provide_addresses",
+        "emucoll.rank:Rank": "rank network clock random span peer kept",
+        "emucoll.rank:Job": "nranks comm store roots deadline_s keeps_store hosts leaders host "
+        "host_ranks max_host_ranks",
         "emucoll.rank:Ring": "next prev listener",
         "emucoll.formation.base:connect_bootstrap": "",
         "emucoll.formation.base:accept_bootstrap": "",
+        "emucoll.formation.base:listen_on_host": "",
+        "emucoll.formation.base:connect_on_host": "",
         "emucoll.formation.store_client:StoreClient": "open set add get multi_get wait close",
         "emucoll.wire.address:ADDRESS_BYTES": "",
         "emucoll.wire.address:pack_address": "",

@@ -122,10 +122,39 @@ def test_the_ranking_is_that_of_full_simulations_at_the_target(tmp_path: Path) -
     in_process("report", tmp_path / "out" / "sweep")
     figures = read(tmp_path / "out" / "sweep").figures
     assert next(iter(figures)) == "ranking"
-    assert figures["ranking"]["data"][0]["x"] == [each["seconds"] for each in document["ranking"]]
+    assert figures["ranking"]["data"][-1]["x"] == [each["seconds"] for each in document["ranking"]]
     steps = {line["name"]: line["y"] for line in figures["metric-0"]["data"]}
     assert (steps["tcpstore ring-bidir"], steps["tcpstore ring-pipelined"]) == ([2, 4], [3, 7])
     assert len(figures) == 6
+
+
+@pytest.mark.ci
+def test_each_record_size_gets_a_decision_a_table_and_bars_with_parts(tmp_path: Path) -> None:
+    flags = "--formation", "tcpstore,host-leaders", "--record-bytes", "28,64", "--target", 512
+    sweep = "sweep", "-np", 8, "--world", "virtual", *flags, "--allgather"
+    both = *sweep, "hierarchical,recursive-doubling"
+    ranking = in_process(*both, "--json", cwd=tmp_path).document["ranking"]
+    verdict = verdict_of(in_process(*both, "--resume", cwd=tmp_path))
+    assert "best The formation host-leaders is the fastest in every pairing with" in verdict
+    assert "no clear winner" not in verdict
+    assert "With tcpstore, every rank asks the store" in verdict
+    for size in (28, 64):
+        assert (
+            f"With record-bytes {size}, by the projected time at 512 ranks: combination" in verdict
+        )
+    in_process("report", tmp_path / "out" / "sweep")
+    figures = read(tmp_path / "out" / "sweep").figures
+    for name, standings in (("ranking", ranking[:4]), ("ranking-1", ranking[4:])):
+        formation, lookup, allgather, _ = figures[name]["data"]
+        assert formation["x"] == lookup["base"] == [each["formation_s"] for each in standings]
+        assert lookup["x"] == [each["lookup_s"] for each in standings]
+        ends_s = [base + x for base, x in zip(allgather["base"], allgather["x"], strict=True)]
+        assert ends_s == pytest.approx([each["seconds"] for each in standings])
+
+    in_process(*sweep, "hierarchical", "--out", tmp_path / "one", cwd=tmp_path)
+    in_process("report", tmp_path / "one")
+    labels = read(tmp_path / "one").figures["ranking"]["layout"]["annotations"]
+    assert [label["text"].partition(":")[0] for label in labels] == ["host-leaders", "tcpstore"]
 
 
 @pytest.mark.full
@@ -339,7 +368,7 @@ def test_a_lead_in_single_measured_runs_may_be_noise(
         )
         for name, s in [("few", 1.0), ("many", 2.0)]
     ]
-    lead = _describe_lead(rank(standings, _is_within_noise))
+    lead = _describe_lead(rank(standings, _is_within_noise), has_winner=False)
     assert "The next, many, needs 2 times as long." in lead
     assert ("--repeat" in lead) == warns
 

@@ -49,6 +49,14 @@ def test_hosts_do_the_same_work_on_one_clock_despite_unexpected_clients(
     assert spans.end.max() <= result["total_s"] + step_s < 1000
 
 
+def test_the_ranks_of_an_emulated_host_meet_across_machines(emucoll: Commands, lab: Lab) -> None:
+    job = "run", "-np", 43, "--formation", "host-leaders", "--allgather", "hierarchical", "--json"
+    spread = emucoll(*job, "--restarts", 1, *lab.flags, prefix=lab.enter(HEAD)).document
+    assert (spread["ok"], spread["wrong"]) == (True, 0)
+    assert spread["hosts"][0]["ranks"] % 8, "an emulated host is divided"
+    assert spread["work"]["store"]["connections"] == 2 * 6
+
+
 @pytest.mark.full
 @pytest.mark.parametrize(
     "flags",

@@ -140,6 +140,9 @@ def time_all_ranks(task: Task) -> Times:
         raise as_exception(result.error, spec.nranks)
     if not result.ok or result.total_s is None:
         reason = "the reason is unknown" if result.error is None else result.error.what
+        if result.error is not None and result.error.code == ErrorCode.RANK_RAISED:
+            exception, _, _ = (result.error.evidence or "").partition("\n")
+            reason += f" ({exception})"
         raise HarnessError(
             f"the simulation of {task.spec.label} with {task.spec.nranks:,} ranks failed: {reason}"
         )
