@@ -8,7 +8,7 @@ a rank holds at most one chunk for each peer. This module must not know which ne
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Iterator, Mapping
+from collections.abc import Awaitable, Mapping
 
 from emucoll.block_mismatch import BlockMismatch
 from emucoll.collectives.blocks import Blocks
@@ -91,12 +91,15 @@ class NetworkComm(Comm):
             self._line,
         )
 
-    def _segments(self, blocks: Blocks) -> Iterator[range]:
-        """Yield the positions in the table of a message's bytes, in the order of sending."""
+    def _segments(self, blocks: Blocks) -> list[range]:
+        """Return the positions in the table of a message's bytes, in reverse order of sending."""
         # The table is sorted by descending rank, so a range begins at its highest block.
-        for part in reversed(blocks.ranges):
-            start = self._table.stream(part[-1])
-            yield range(start, start + len(part) * self._table.record_bytes)
+        table, bounds, segments = self._table, blocks.bounds, []
+        for index in range(0, len(bounds), 2):
+            start = table.stream(bounds[index + 1] - 1)
+            size = (bounds[index + 1] - bounds[index]) * table.record_bytes
+            segments.append(range(start, start + size))
+        return segments
 
     def _resume(self) -> None:
         """Count the CPU time as this rank's where the network resumes code outside its task."""
@@ -106,9 +109,8 @@ class NetworkComm(Comm):
 
     async def _receive(self, receive: Operation) -> None:
         """Read and verify one message."""
-        channel = self._channels[receive.peer]
-        total = len(receive.blocks) * self._table.record_bytes
-        segments, got = list(self._segments(receive.blocks))[::-1], 0
+        channel, segments = self._channels[receive.peer], self._segments(receive.blocks)
+        got, total = 0, sum(map(len, segments))
         while got < total:
             data = await recv_piece(channel, receive.peer, got, total)
             self._verify(data, segments, receive)
@@ -153,11 +155,11 @@ class NetworkComm(Comm):
     async def _write_queued(self, peer: int) -> None:
         channel, queue = self._channels[peer], self._unsent[peer]
         while queue:
-            blocks = queue.popleft()
-            chunks = self._chunks(blocks)
-            for start in range(0, len(blocks) * self._table.record_bytes, self.chunk_bytes):
-                await self._room(is_begun=start > 0)  # first, since a chunk may be a copy
-                await self._send_chunk(channel, next(chunks), messages=int(start == 0))
+            segments, is_begun = self._segments(queue.popleft()), False
+            while segments and self._table.record_bytes:
+                await self._room(is_begun)  # first, since a chunk may be a copy
+                await self._send_chunk(channel, self._take_chunk(segments), int(not is_begun))
+                is_begun = True
         del self._unsent[peer]
         if not self._unsent:
             self._end_sends(self._send_error)
@@ -174,25 +176,18 @@ class NetworkComm(Comm):
         if self._sends_ended is not None and not self._sends_ended.done():
             self._sends_ended.set_result(None)
 
-    def _chunks(self, blocks: Blocks) -> Iterator[Buffer]:
-        """Yield a message in chunks of `chunk_bytes`; only the last may be shorter."""
+    def _take_chunk(self, segments: list[range]) -> Buffer:
+        """Take the next `chunk_bytes` of a message off `segments`, or else all that are left."""
         pieces: list[Buffer] = []
         room = self.chunk_bytes
-        for segment in self._segments(blocks):
-            while segment:
-                taken, segment = segment[:room], segment[room:]
-                piece: Buffer = self._table.rows[taken.start : taken.stop]
-                if self._corrupted:
-                    piece = with_patches(bytes(piece), taken.start, self._corrupted)
-                pieces.append(piece)
-                room -= len(taken)
-                if not room:
-                    yield _joined(pieces)
-                    pieces, room = [], self.chunk_bytes
-        if pieces:
-            yield _joined(pieces)
-
-
-def _joined(pieces: list[Buffer]) -> Buffer:
-    """Return the pieces as one buffer; a single one without a copy."""
-    return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        while segments and room:
+            segment = segments.pop()
+            if len(segment) > room:
+                segments.append(segment[room:])
+                segment = segment[:room]
+            piece: Buffer = self._table.rows[segment.start : segment.stop]
+            if self._corrupted:
+                piece = with_patches(bytes(piece), segment.start, self._corrupted)
+            pieces.append(piece)
+            room -= len(segment)
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)

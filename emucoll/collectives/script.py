@@ -148,4 +148,8 @@ def unpack_operations(packed: bytes) -> Iterator[Operation]:
 
 def peers_in(packed: bytes) -> list[int]:
     """Return the peers that occur in one rank's operations, ascending."""
-    return sorted({operation.peer for operation in unpack_operations(packed)})
+    numbers, at, peers = memoryview(packed).cast("i"), 0, set()
+    while at < len(numbers):  # `unpack_operations` would take several times as long
+        peers.add(max(numbers[at], ~numbers[at]))
+        at += 3 + numbers[at + 2]
+    return sorted(peers)

@@ -17,7 +17,7 @@ from functools import partial
 from emucoll.collectives.comm_driver import NetworkComm
 from emucoll.collectives.coroutine import CoroutineAllGather
 from emucoll.collectives.driver import CHUNK_BYTES
-from emucoll.collectives.script import Operation, unpack_operations
+from emucoll.collectives.script import Operation
 from emucoll.collectives.table import RecordTable, WrongBlocks
 from emucoll.net.base import READY, Buffer, Channel, begin_drive
 from emucoll.net.waits import Pollable, wait_readable
@@ -88,7 +88,9 @@ class WindowedComm(NetworkComm):
         """By peer, the number of verified messages that the function has not received yet."""
         self._read_errors: dict[int, BaseException] = {}
         receives: defaultdict[int, list[Operation]] = defaultdict(list)
-        for operation in unpack_operations(operations):
+        script = list(self._script)
+        self._script = iter(script)  # unpacking it again would take longer
+        for operation in script:
             if not operation.is_send:
                 receives[operation.peer].append(operation)
         for peer, messages in receives.items():

@@ -5,7 +5,7 @@ The controller makes the dry run, and sends each worker the operations of its ra
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 
 from emucoll.collectives import CoroutineAllGather
@@ -41,8 +41,8 @@ class CoroutineGathers:
         """Begin without an address or a connection."""
         self._setup, self._plan, self._faults = setup, plan, faults
         self._gathers = plan.gathers
-        self._looked_up: dict[int, bytes] = {}
-        """By rank, the packed addresses of its `_lower_peers`."""
+        self._looked_up: dict[int, tuple[Sequence[int], bytes]] = {}
+        """By rank, its `_lower_peers` and their packed addresses."""
         self._channels: dict[int, dict[int, Channel]] = {}
         """By rank, its connections by peer."""
         # With one window for all, the messages of ranks that are ahead could fill it for good.
@@ -58,7 +58,7 @@ class CoroutineGathers:
         publish = own_address if self._must_publish else None
         async with self._store_window:
             peers = self._lower_peers(rank)
-            self._looked_up[rank.rank] = await look_up_addresses(rank, job, peers, publish)
+            self._looked_up[rank.rank] = peers, await look_up_addresses(rank, job, peers, publish)
 
     async def ask_formation(
         self, rank: Rank, job: Job, ring: Ring, true_address: Callable[[int], Address]
@@ -67,7 +67,7 @@ class CoroutineGathers:
         peers = tuple(self._lower_peers(rank))
         provided = await self._plan.formation.provide_addresses(rank, job, ring, peers)
         rank.peer = None  # whom it has asked last is not to blame
-        self._looked_up[rank.rank] = check_provided(provided, peers, true_address)
+        self._looked_up[rank.rank] = peers, check_provided(provided, peers, true_address)
 
     def _lower_peers(self, rank: Rank) -> list[int]:
         """Return the peers to which a rank connects in any of the plan's AllGathers, ascending."""
@@ -108,8 +108,8 @@ class CoroutineGathers:
             await NetworkComm(*arguments).run()
 
     def _addresses(self, rank: Rank) -> Callable[[int], Address]:
-        packed = self._looked_up[rank.rank]
-        at = {peer: index * ADDRESS_BYTES for index, peer in enumerate(self._lower_peers(rank))}
+        peers, packed = self._looked_up[rank.rank]
+        at = {peer: index * ADDRESS_BYTES for index, peer in enumerate(peers)}
         return lambda peer: unpack_address(packed[at[peer] : at[peer] + ADDRESS_BYTES])
 
     def _prepare(self, rank: int, peer: int, channel: Channel, gather: Gather) -> Channel:

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
+from emucoll.collectives.send_window import WINDOW_BYTES
 from emucoll.engine.gather import Engine
 from emucoll.engine.gather_loop import PIECE_BYTES
 from emucoll.errors import EmucollError, LocalProtocolError, OverLimit, UsageError
@@ -113,6 +114,10 @@ class Worker:
         self._series = TimeSeries(self._series_columns)
         self._network = make_network(setup.source, self._spec.hop_delay_s, self._trace.to_loop)
         self._network.notes_lines = resolved.has_users_formation
+        if any(gather.is_coroutine for gather in self._plan.gathers):
+            # A new connection's window is only 64 KiB, and most carry a single long message.
+            self._network.receive_buffer_bytes = WINDOW_BYTES // 2  # the kernel doubles it
+            self._network.receives_both_ways = True
         self._clock = TcpClock()
         self._loop = asyncio.get_running_loop()  # looking it up costs a system call
         self._admission_phase = self._trace.phase(ADMISSION)
