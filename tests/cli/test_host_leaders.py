@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from emucoll.harness.scaling.check.defaults import default_check
 from tests.cases import in_full_tier
 from tests.cli.command import CHECKOUT, Commands
 from tests.cli.in_process import in_process
@@ -52,11 +53,11 @@ def test_the_names_are_free_again_after_a_restart(emucoll: Commands) -> None:
     assert (document["ok"], len(document["restarts"])) == (True, 2)
 
 
-def test_the_time_is_that_of_the_stores_work_for_one_client_of_each_host() -> None:
+def test_the_time_is_that_of_the_stores_work_for_one_client_of_each_host(tmp_path: Path) -> None:
     """The figures are those of h100-roce-98k: 13 µs to accept, 18 µs to read and 5 µs to write."""
     hosts, flags = 512, ("--target", 4096, *VIRTUAL, "--json")
     job = "--formation", "tcpstore,host-leaders", *HIERARCHICAL
-    best, _ = in_process("sweep", "-np", 8, *job, *flags).document["ranking"]
+    best, _ = in_process("sweep", "-np", 8, *job, *flags, cwd=tmp_path).document["ranking"]
     assert best["of"] == "host-leaders hierarchical"
     # The greeting, SET with WAIT, and MULTI_GET have an answer each. SET may be read by itself.
     assert 13 + 3 * (18 + 5) <= 1e6 * best["formation_s"] / hosts <= 13 + 4 * 18 + 3 * 5
@@ -150,12 +151,34 @@ def test_the_verdict_names_the_way_out_of_the_stores_lookup() -> None:
 
 
 @pytest.mark.ci
-def test_a_profile_blames_the_late_listener_and_not_those_who_wait(
-    emucoll: Commands, tmp_path: Path
+@pytest.mark.parametrize(
+    ("formation", "line"),
+    [
+        ("SlowListener", "await rank.clock.sleep(3.0)"),  # and not the ranks that wait for it
+        ("SlowLookup", "await rank.clock.sleep(job.nranks / 10)"),  # without --allgather
+    ],
+)
+def test_a_default_profile_finds_the_line(
+    emucoll: Commands, tmp_path: Path, formation: str, line: str
 ) -> None:
-    flags = "--formation", "tests.planted.hosts:SlowListener", "--target", 64, "--out", tmp_path
+    flags = "--formation", f"tests.planted.hosts:{formation}", "--target", 64, "--out", tmp_path
     verdict = emucoll("profile", *flags, "--json", cwd=CHECKOUT).document["verdict"]
-    assert verdict["source_line"] == "await rank.clock.sleep(3.0)"
+    assert verdict["source_line"] == line
+
+
+def test_a_default_check_runs_the_lookup_of_a_formation() -> None:
+    def allgathers(formation: str) -> set[str | None]:
+        check = default_check({"formation": f"tests.planted.hosts:{formation}"})
+        return {run.spec.allgather for run in check.runs}
+
+    assert (allgathers("SlowLookup"), allgathers("SlowListener")) == ({"hierarchical"}, {"none"})
+
+
+def test_a_name_at_which_nobody_listens_is_the_first_evidence_of_a_hang(emucoll: Commands) -> None:
+    flags = "--formation", "tests.planted.hosts:MisspeltName", *VIRTUAL, "--json"
+    error = emucoll("run", "-np", 24, *flags, cwd=CHECKOUT).error
+    assert error["rank"] == 17
+    assert "No rank of that host listens at this name" in error["evidence"]
 
 
 def test_doctor_counts_one_client_of_the_store_for_each_host() -> None:

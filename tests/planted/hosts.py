@@ -37,6 +37,21 @@ class SlowListener(TcpStoreRing):
         return await super().form(rank, job)
 
 
+class MisspeltName(HostLeaders):
+    async def form(self, rank: Rank, job: Job) -> Ring:
+        if rank.rank == 17:
+            await connect_on_host(rank, "laeder", job)
+        return await super().form(rank, job)
+
+
+class SlowLookup(HostLeaders):
+    async def provide_addresses(
+        self, rank: Rank, job: Job, ring: Ring, peers: Sequence[int]
+    ) -> Sequence[Address]:
+        await rank.clock.sleep(job.nranks / 10)
+        return await super().provide_addresses(rank, job, ring, peers)
+
+
 class _Spoiled(HostLeaders):
     def spoil(self, addresses: list[Address], own: Address) -> Any:
         raise NotImplementedError

@@ -2,6 +2,7 @@
 them. This module is pure.
 """
 
+import re
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
@@ -24,6 +25,10 @@ MAX_PLACES_NAMED = 3
 """The most lines of code that one sentence names."""
 MAX_RANKS_WITH_VARIABLES_SHOWN = 6
 """The most ranks of a cycle whose local variables are shown."""
+_RECEIVING_CALL = re.compile(
+    r"(Channel|Listener|StoreClient)\..*|accept_bootstrap|.*\.(form|provide_addresses)"
+)
+"""The calls of a formation that wait for other ranks, including the methods that it inherits."""
 
 
 def join_stacks(reports: Mapping[str, RankStacks], processes: Iterable[str] = ()) -> Stacks:
@@ -160,6 +165,8 @@ def _explain_by_stacks(hang: Hang, stacks: Stacks) -> RunError:
         cause = "Each of these ranks waits for the next one, so none can continue."
         evidence.append(as_sentence(describe_cycle(stacks.cycle, stacks.cycle_is_guessed)))
     else:
+        # A rank that waits for what another one should send is more likely a victim.
+        places.sort(key=lambda place: bool(_RECEIVING_CALL.fullmatch(place.call or "")))
         ranks = places[0].ranks
         finding = "your code did not return in {}"
         cause = (
@@ -170,6 +177,8 @@ def _explain_by_stacks(hang: Hang, stacks: Stacks) -> RunError:
         source_lines.append(f"{place.file}:{place.line}")
         subject = f"{name_numbers('Rank', place.ranks)} {'is' if len(place.ranks) == 1 else 'are'}"
         evidence.append(f"{subject} at {source_lines[-1]}: {place.code}")
+        if place.call == "connect_on_host":
+            evidence.append("No rank of that host listens at this name.")
     listed_ranks = name_numbers("rank", (rank for place in places for rank in place.ranks))
     hint = "" if stacks.cycle else hang.deadline_hint  # more time does not end a deadlock
     return RunError(

@@ -431,9 +431,9 @@ def _check_backlogs(usage: ResourceUsage) -> Iterator[Limit]:
         if placement == "none":
             continue
         external = placement == "external"  # its machine's somaxconn cannot be read from here
-        need, server = usage.max_forming_ranks, f"the {name}"
+        need, server = usage.store_clients(usage.max_forming_ranks), f"the {name}"
         if name == "root":
-            need = min(need, usage.max_ranks_per_root)
+            need = min(usage.max_forming_ranks, usage.max_ranks_per_root)
             if usage.roots > 1:
                 server = f"one of {usage.roots:,} roots"
         queue, enough, remainder = None if external else machine.somaxconn, need, ""

@@ -8,7 +8,12 @@ from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.scaling.check import library_defaults
 from emucoll.harness.scaling.check.default_gates import gates_for
 from emucoll.harness.scaling.profile.size_runs import failure_location, uneven_sizes
-from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER, has_own_lines
+from emucoll.harness.scaling.profile.spec import (
+    DEFAULT_CLUSTER,
+    default_allgather,
+    has_own_lines,
+    is_profiled_by_line,
+)
 from emucoll.harness.spec.emulated import FormationWorkload, PlanWorkload
 from emucoll.harness.spec.library import LibraryWorkload
 from emucoll.harness.spec.library_bootstrap import BootstrapWorkload
@@ -110,8 +115,7 @@ def _has_unprofiled_part(given: Mapping[str, str]) -> bool:
 
 
 def _for_algorithms(given: Mapping[str, str]) -> dict[str, Any]:
-    # A ring's AllGather would take most of the time, and hide what the formation does.
-    workload = {"allgather": "none", **given}
+    workload = {"allgather": default_allgather(given.get("formation")), **given}
     runs: list[dict[str, Any]] = [
         {**workload, **_SIMULATED, "name": "simulated", "np": "16..256"},
         {**workload, **_SIMULATED, **_UNEVEN},
@@ -136,7 +140,7 @@ def _program_options(spec: Spec) -> list[str]:
 
 def _algorithm_options(spec: Spec) -> list[str]:
     options = ["--formation", spec.formation]
-    if spec.allgather is not None and has_own_lines(spec.allgather):
+    if spec.allgather is not None and is_profiled_by_line(spec.formation, spec.allgather):
         return [*options, "--allgather", spec.allgather, "--record-bytes", str(spec.record_bytes)]
     return options if is_path(spec.formation) else []
 

@@ -12,7 +12,8 @@ from emucoll.harness.scaling.profile.spec import (
     NO_ALLGATHER,
     STEPS,
     ProfileSpec,
-    has_own_lines,
+    default_allgather,
+    is_profiled_by_line,
     is_release,
 )
 from emucoll.harness.spec.groups import check_groups
@@ -237,11 +238,11 @@ def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
         usual = workload.profile_sizes
         others = ("allgather", "record_bytes", "plan", "groups")
         if is_path(fields.get("formation") or "") and not any(map(fields.get, others)):
-            fields["allgather"] = NO_ALLGATHER  # a built-in one would hide the user's own code
-        allgather = fields.get("allgather")
-        is_own_formation = is_path(fields.get("formation") or "") and allgather == NO_ALLGATHER
+            fields["allgather"] = default_allgather(fields["formation"])
+        formation, allgather = fields.get("formation"), fields.get("allgather")
+        is_own_formation = is_path(formation or "") and allgather == NO_ALLGATHER
         is_alone = workload.supports("formation") and not fields.get("groups")
-        if is_alone and (is_own_formation or has_own_lines(allgather)):
+        if is_alone and (is_own_formation or is_profiled_by_line(formation, allgather)):
             usual = _SIZES_OF_OWN_CODE
         if _has_only_simulated_times(fields):
             usual, samples = _SIZES_OF_A_RELEASE, bool(fields.get("sample_controller"))

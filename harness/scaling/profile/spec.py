@@ -7,8 +7,9 @@ from typing import Any, Literal, Self, TypeAlias
 import msgspec
 from msgspec.structs import asdict, replace
 
-from emucoll.collectives import CoroutineAllGather
+from emucoll.collectives import COROUTINE_ALLGATHERS, HIERARCHICAL, CoroutineAllGather
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.formation.base import provides_addresses
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.runtime.simulation.times import DEADLINE_S
@@ -26,7 +27,7 @@ from emucoll.harness.spec.run import INT_MAX, Spec, check, is_endpoint
 from emucoll.harness.spec.skew import StartSkew
 from emucoll.harness.spec.workload import Workload
 from emucoll.harness.spec.workloads import workload_of, workload_type
-from emucoll.loading import find_allgather, is_path
+from emucoll.loading import find_allgather, find_formation, is_path
 from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.releases import registered_name
 from emucoll.plans.steps import Gather
@@ -149,7 +150,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         if self.allgather == NO_ALLGATHER:
             return is_path(self.formation or "")
         # With -np, an AllGather is divided into phases, by which users' scripts look it up.
-        return self.chooses_sizes and has_own_lines(self.allgather)
+        return self.chooses_sizes and is_profiled_by_line(self.formation, self.allgather)
 
     @property
     def is_of_release(self) -> bool:
@@ -314,6 +315,21 @@ def has_own_lines(allgather: str | None) -> bool:
     if allgather is None or not is_path(allgather):
         return False
     return isinstance(find_allgather(allgather), CoroutineAllGather)
+
+
+def is_profiled_by_line(formation: str | None, allgather: str | None) -> bool:
+    """Return whether the user's lines run in an AllGather, or may run in the lookup before it."""
+    is_built_in_coroutine = allgather in COROUTINE_ALLGATHERS
+    return has_own_lines(allgather) or (is_built_in_coroutine and is_path(formation or ""))
+
+
+def default_allgather(formation: str | None) -> str:
+    """Return the AllGather with which a formation is profiled and checked. A ring would hide what
+    the formation does, and only a coroutine lets its `provide_addresses` run.
+    """
+    if formation and is_path(formation) and provides_addresses(find_formation(formation)):
+        return HIERARCHICAL.name
+    return NO_ALLGATHER
 
 
 def check_common_options(spec: ProfileSpec) -> None:

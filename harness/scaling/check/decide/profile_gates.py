@@ -21,6 +21,7 @@ from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.check.spec import CheckSpec, ProfileGates
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
+from emucoll.harness.scaling.profile.verdict import largest_finished
 from emucoll.harness.spec.units import parse_size, parse_time
 
 _PROJECTING_OPTIONS: dict[ProfileGates, tuple[str, int | None]] = {
@@ -324,6 +325,11 @@ def _with_largest_rise(
         f"instead of {format_duration(totals[1])} ({basis}), and {{}} takes "
         f"{format_duration(amount(worst))} of that."
     )
+    if not has_finished(profiles.candidate):
+        text += (
+            f" A cost that is still small at {largest_finished(profiles.candidate):,} ranks can "
+            "make the real rise far larger."
+        )
     return _blame(result, worst, text)
 
 

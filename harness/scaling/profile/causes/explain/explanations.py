@@ -224,11 +224,11 @@ def _explain_busy_server(
     if site.operation == EXCHANGE:
         return Bottleneck(saturated, _TREE_REMEDY)
     if resource == "connections":
-        remedy = "Let one rank per host connect, and pass the answers on to the host's other ranks."
+        remedy = "Let fewer ranks connect, such as one of each host, and pass the answers on."
     elif resource == "bytes":
-        remedy = "Send less, or let one rank per host fetch the data for its host."
+        remedy = "Send less, or let fewer ranks fetch the data and pass it on."
     else:
-        remedy = "Send fewer requests from each rank, or let one rank per host send them."
+        remedy = "Send fewer requests, or let fewer ranks send them, such as one of each host."
     return Bottleneck(saturated, remedy)
 
 

@@ -106,7 +106,7 @@ class UsersCode:
             for gather in resolved.plan.gathers:
                 if isinstance(gather.schedule, CoroutineAllGather):
                     line = defining_line(gather.schedule.function)
-                    lines |= {LOOK_UP: line, CONNECT_PEERS: line}
+                    lines |= dict.fromkeys((LOOK_UP, CONNECT_PEERS, EXCHANGE), line)
         return lines
 
     @property

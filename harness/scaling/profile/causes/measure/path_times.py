@@ -15,6 +15,8 @@ _ACTIVITIES: dict[Kind, Activity] = {
     "computation": "computation",
     "backlog": "backlog",
 }
+_ROUNDING_S = 1e-12
+"""Less time than this is only the rounding error of a difference of two times."""
 _MIN_HANDOVERS = 3
 """The number of ranks that the path has to reach at one site, for them to wait for each other."""
 _MAX_MESSAGES_OF_HANDOVER = 6
@@ -138,6 +140,7 @@ def sum_by_cause(
             is_polling=cause.site in polls,
         )
         for cause, total in sums.items()
+        if sum(total.seconds.values()) > _ROUNDING_S
     ]
     return sorted(causes, key=lambda time: -time.seconds)
 
