@@ -13,8 +13,7 @@ from emucoll.rank import Job, Rank
 from emucoll.wire.address import ADDRESS_BYTES, pack_address
 
 PROVIDE_ADDRESSES = (
-    "To spare the store that, let the formation provide the addresses with the method "
-    "provide_addresses, as --formation host-leaders does."
+    "A formation can avoid that with the method provide_addresses, as host-leaders does."
 )
 """The advice where the lookup in the store takes much time."""
 LARGE_SHARE_OF_LOOKUP = 1 / 3

@@ -143,8 +143,6 @@ def test_the_readme_works_after_installing_from_git(tmp_path: Path) -> None:
     assert_starts(installed)
     sections = (CHECKOUT / "README.md").read_text().split("\n## ")
     text = "\n".join(section for section in sections if "# needs a checkout" not in section)
-    [linked] = re.findall(r"first save it as `(\S+)`", text)
-    text = f"<!-- file: {linked} -->\n```python\n{(CHECKOUT / linked).read_text()}```\n{text}"
     printed = list(follow(text, tmp_path, with_slow=True, installation=installed.environment))
     assert [example.arguments[0] for example, _ in printed] == ["sweep", "profile"]
     for example, screen in printed:

@@ -69,11 +69,11 @@ def _describe_winner(winner: Winner, comparison: Comparison) -> str:
     """Say that a formation or an AllGather is the right choice, whatever it is combined with."""
     noun = "formation" if winner.field == "formation" else "AllGather"
     scope = f" with {comparison.conditions}" if comparison.conditions else ""
-    text = f"The {noun} {winner.name} is the fastest in every pairing{scope}."
+    text = f"The {noun} {winner.name} is the fastest in every pairing{scope}"
     if not winner.leads:
-        return f"{text} The others are ruled out."
+        return f"{text}. The others are ruled out."
     factors = dict.fromkeys(f"{lead:.3g}" for lead in (min(winner.leads), max(winner.leads)))
-    return f"{text} The next needs {' to '.join(factors)} times as long."
+    return f"{text}, by a factor of {' to '.join(factors)}."
 
 
 def _describe_leaders(comparison: Sequence[Standing]) -> Iterator[str]:
