@@ -38,6 +38,7 @@ from tests.worlds import Sent, World
 
 MAGIC = 0xFEED_FACE_CAFE_F00D
 COMM = "agreement"
+RANKS_PER_HOST = 8
 
 
 class Counts(NamedTuple):
@@ -89,6 +90,23 @@ def _tcpstore(n: int, _: int | None) -> tuple[Sent, Sent, int]:
     return Sent(6 * n, n * a_rank + 3 * keys, 2 * n), Sent(3 * n, n * a_rank_hears, 0), 5 * n
 
 
+def _host_leaders(n: int, _: int | None) -> tuple[Sent, Sent, int]:
+    """A member sends its leader a hello, its number with its address, and a request for one rank,
+    which the leader answers with an address. A leader does what a rank of `tcpstore` does, with a
+    value for the whole host and MULTI_GET in place of GET. A single host reads nothing.
+    """
+    hosts, value = -(-n // RANKS_PER_HOST), min(n, RANKS_PER_HOST) * ADDRESS_BYTES
+    members, readers = n - hosts, hosts if hosts > 1 else 0
+    keys = sum(len(f"/hostAddrs-{COMM}-{host}") for host in range(hosts))
+    on_hosts = members * (HELLO_BYTES + (4 + ADDRESS_BYTES) + (4 + 4) + ADDRESS_BYTES)
+    writing = hosts * ((1 + 4) + (1 + 4) + (1 + 8 + 8 + value)) + keys
+    reading = 2 * (readers * (1 + 8 + 8) + keys) if readers else 0
+    requests = 3 * hosts + 2 * readers
+    sent_bytes = n * HELLO_BYTES + on_hosts + writing + reading
+    forming = Sent(n + 4 * members + requests, sent_bytes, 2 * n)
+    return forming, Sent(hosts + 2 * readers, 4 * hosts + readers * (1 + 8 + value), 0), requests
+
+
 def _nccl_root(n: int, _: int | None = None) -> tuple[Sent, Sent, int]:
     """NCCL 2.23 and later with one root (protocols/nccl-bootstrap.md), the check-in of 2.29.
 
@@ -126,6 +144,7 @@ def _nccl_multiroot(n: int, nroots: int | None) -> tuple[Sent, Sent, int]:
 
 _FORMULAS = {
     "tcpstore": _tcpstore,
+    "host-leaders": _host_leaders,
     "nccl-root": _nccl_root,
     "nccl-root-2.22": _nccl_root_2_22,
     "nccl-multiroot": _nccl_multiroot,
@@ -205,7 +224,7 @@ Serving = tuple[Job, StoreServer | None, "asyncio.Future[Any]"]
 def _serve_store(world: World, n: int, network: Network) -> Serving:
     listener = network.listen()
     store = StoreServer(world.clock)
-    job = Job(n, MAGIC, COMM, store=listener.address)
+    job = Job(n, MAGIC, COMM, store=listener.address, ranks_per_host=RANKS_PER_HOST)
     return job, store, asyncio.create_task(store.serve(listener))
 
 

@@ -76,7 +76,8 @@ def test_a_run_gathers_all_records_with_the_expected_counts(
     assert result.work.ranks is not None
     assert result.formation is not None
     roots = result.formation.roots or 0
-    assert roots == {"tcpstore": 0, "nccl-multiroot": -(-n // 128)}.get(formation, 1)
+    expected = {"tcpstore": 0, "host-leaders": 0, "nccl-multiroot": -(-n // 128)}
+    assert roots == expected.get(formation, 1)
     again = roots if roots > 1 else 0
     each = 2 + (len(peers) if record_bytes else 0)
     assert result.work.ranks.connections == n * each + again

@@ -42,7 +42,10 @@ def test_all_ways_do_the_same_work(emucoll: Commands, formation: str, allgather:
     assert drivers == ["compiled", "python", "compiled"]
     assert "in-ring-order" in in_order.warnings.keys() - compiled.warnings
     by_loop = [each.document["formation"]["compiled_requests"] for each in (compiled, python)]
-    assert by_loop == ([5 * 17, 0] if formation == "tcpstore" else [None, None])
+    if formation == "host-leaders":  # the loop knows only how its three clients begin
+        assert by_loop[1] == 0 <= by_loop[0] <= 3 * 3
+    else:
+        assert by_loop == ([5 * 17, 0] if formation == "tcpstore" else [None, None])
 
 
 @pytest.mark.ci

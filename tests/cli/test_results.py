@@ -123,7 +123,10 @@ def test_algorithms_are_listed_by_name(command: str) -> None:
     assert (
         names
         == {
-            "formations": {"tcpstore", "nccl-root", "nccl-root-2.22", "nccl-multiroot"},
+            "formations": {
+                *("tcpstore", "host-leaders"),
+                *("nccl-root", "nccl-root-2.22", "nccl-multiroot"),
+            },
             "allgathers": {
                 *("ring", "ring-bidir", "ring-bidir-headerless", "ring-pipelined"),
                 "ring-bidir-pipelined",

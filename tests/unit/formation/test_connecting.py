@@ -412,4 +412,5 @@ def test_formations_declare_what_they_hold() -> None:
         assert formation.name == name
         assert formation.server in ("root", "store")
         assert formation.unformed_descriptors >= formation.formed_descriptors == 3
-        assert formation.windowable is not formation.check_in.collects
+        waits_for_more = formation.check_in.collects or name == "host-leaders"
+        assert formation.windowable is not waits_for_more
