@@ -124,6 +124,12 @@ def test_a_lost_leader_is_named(emucoll: Commands, fault: str, world: tuple[obje
 
 
 @pytest.mark.ci
+def test_the_store_is_killed_after_half_of_the_leaders(emucoll: Commands) -> None:
+    ended = emucoll("run", "-np", 64, *LEADERS, "--inject", "store:kill", "--json")
+    assert ended.exit_code == 3 and "store" in ended.error["what"]
+
+
+@pytest.mark.ci
 def test_two_jobs_on_one_machine_do_not_meet(emucoll: Commands) -> None:
     """Each leader listens for seconds, while a member of its own job is late."""
     late = "--start-skew", "ranks:7=2s", "--seed", 1

@@ -133,7 +133,7 @@ def test_a_root_that_waits_for_all_ranks_needs_all_to_fit_at_once(
     windowed = emucoll("run", "-np", 64, "--start-window", 5, *collects)
     assert windowed.exit_code == 2
     said = windowed.error["evidence"]
-    assert "This formation answers no rank until all have checked in" in said
+    assert "This formation is not windowable" in said
     assert "Leave out --start-window" in said
 
 

@@ -27,9 +27,7 @@ Unit = Literal["", "bytes", "pages"]
 MAX_PORT_RANGE = 65535 - 1024 + 1
 """The number of ports that a user may bind without privileges."""
 
-_WHY_NO_WINDOW = (
-    "This formation answers no rank until all have checked in, so all ranks must fit at once."
-)
+_WHY_NO_WINDOW = "This formation is not windowable, so all ranks must fit at once."
 WIDEN_PORT_RANGE = "`sysctl -w net.ipv4.ip_local_port_range='1024 65535'`"
 _LISTENER_HALF = "the half of the port range that the kernel prefers for listeners has {}"
 

@@ -457,6 +457,8 @@ class Controller(Supervisor):
         formation = self._formation
         # With several roots, the first rank of each checks in with the previous one too.
         check_ins = spec.nranks + (self._resolved.nroots if self._resolved.nroots > 1 else 0)
+        if server == "store":
+            check_ins //= self._resolved.plan.ranks_per_store_client(spec.ranks_per_host)
         # The controller kills libnccl's root and PyTorch's store; emucoll's own kill themselves.
         kills_itself = is_killed and not self._is_third_party(server)
         return messages.ServerSetup(
@@ -476,7 +478,7 @@ class Controller(Supervisor):
             hop_delay_s=spec.hop_delay_s,
             compiled_keys=spec.nranks * keys_per_rank if self._uses_engine else 0,
             record=spec.is_recorded,
-            kill_at=(check_ins + 1) // 2 if kills_itself else None,  # halfway through
+            kill_at=max(1, (check_ins + 1) // 2) if kills_itself else None,  # halfway through
             workers=self._site.address_owners(self._workers),
             external=bool(spec.external_ranks),
             live=self._live_board is not None,
