@@ -16,7 +16,7 @@ from emucoll.collectives.rings import Ring
 from emucoll.collectives.schedule import NEXT, PREV, Exchange, Schedule, Transfer
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.sim.cost import Costs
-from emucoll.sim.rounds import play, wires
+from emucoll.sim.rounds import simulate_rounds, wires
 
 RECORD_BYTES = 120
 SIZES = (2, 3, 4, 6, 8, 9, 16, 64, 384, 4096)
@@ -53,7 +53,9 @@ def ratio(pair: str, n: int, costs: Costs, ranks_per_host: int) -> float:
     """Time of the bidirectional AllGather of `n` ranks over that of the unidirectional one."""
     wiring = wires(sequential_hosts(n, ranks_per_host), costs)
     both, one = (
-        play(schedule, schedule.rounds(n), RECORD_BYTES, np.zeros(n), costs, wiring).finish.max()
+        simulate_rounds(
+            schedule, schedule.rounds(n), RECORD_BYTES, np.zeros(n), costs, wiring
+        ).finish.max()
         for schedule in PAIRS[pair]
     )
     return float(both / one)

@@ -8,7 +8,7 @@ import numpy as np
 
 from emucoll.collectives import ALLGATHERS
 from emucoll.sim.cost import Costs
-from emucoll.sim.rounds import Noise, play, wires
+from emucoll.sim.rounds import Noise, simulate_rounds, wires
 
 NRANKS, ROUNDS = 98304, 400
 
@@ -20,9 +20,11 @@ def main() -> None:
     pool = draws.exponential(5e-6, 1 << 20)
     noise = Noise(pool, lambda below, count: draws.integers(below, size=count))
     wiring = wires(np.arange(NRANKS) // 8, costs)
-    play(ALLGATHERS["ring"], 10, 120, np.zeros(NRANKS), costs, wiring, noise)  # loads the kernel
+    simulate_rounds(
+        ALLGATHERS["ring"], 10, 120, np.zeros(NRANKS), costs, wiring, noise
+    )  # loads the kernel
     began = time.process_time()
-    play(ALLGATHERS["ring"], ROUNDS, 120, np.zeros(NRANKS), costs, wiring, noise)
+    simulate_rounds(ALLGATHERS["ring"], ROUNDS, 120, np.zeros(NRANKS), costs, wiring, noise)
     print(f"transfers_per_s={NRANKS * ROUNDS / (time.process_time() - began)}")
 
 

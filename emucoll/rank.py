@@ -202,7 +202,7 @@ class Rank:
     """Connections besides the ring's that the rank holds open as long as the communicator exists.
     """
 
-    excused_s: float = 0.0
+    overslept_s: float = 0.0
     """Seconds to subtract from the rank's total time: the delay with which its busy process woke it
     from sleeps that stand for work.
     """

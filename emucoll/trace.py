@@ -30,7 +30,7 @@ its core, and that time must not count as the phase's share.
 """
 
 
-class Strangers(list[str]):
+class DroppedConnections(list[str]):
     """The reasons for which connections of unexpected peers were dropped. The list has the first
     KEPT reasons; `in_all` counts all of them.
     """
@@ -87,7 +87,7 @@ class Trace:
         """The number of times that a rank tried a connection again."""
         self.requests = 0
         """The number of requests that the ranks sent to the store."""
-        self.dropped = Strangers()
+        self.dropped = DroppedConnections()
         """The reasons for which ranks dropped connections of unexpected peers."""
 
     def phase(self, name: str) -> int:
@@ -257,7 +257,7 @@ class Span:
         now = trace.now
         self._start = self.since = now()
 
-    def excuse(self, s: float) -> None:
+    def leave_out(self, s: float) -> None:
         """Leave `s` seconds out of the phase's wall time."""
         if self._start is not None:
             self._start += s

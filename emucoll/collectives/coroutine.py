@@ -17,7 +17,7 @@ from emucoll.errors import AlgorithmError, OverLimit, UsageError
 from emucoll.hosts import RanksPerHost, host_sizes
 
 _MIN_RANKS_TO_ESTIMATE = 4096
-"""Above this size, two small dry runs first show whether the large one is hopeless."""
+"""Above this size, two small dry runs first show whether the large one cannot finish."""
 _ESTIMATE_HOSTS, _ESTIMATE_MIN_RANKS = 16, 128
 _ESTIMATE_MARGIN = 4
 

@@ -17,7 +17,7 @@ from emucoll.faulttolerance.message_reader import MessageReader, close_on_timeou
 from emucoll.faulttolerance.rounds import QuorumState
 from emucoll.faulttolerance.views import Member, StateLost
 from emucoll.net.base import Channel, Clock, Listener
-from emucoll.trace import Strangers
+from emucoll.trace import DroppedConnections
 from emucoll.wire.address import pack_address, unpack_address
 from emucoll.wire.replicas import FEW_BYTES, Asking, Beat, Hello, Issued, Placed, pack
 
@@ -77,7 +77,7 @@ class Coordinator:
         """Why the waiting managers have no view yet."""
         self.connections = 0
         """The number of connections that were accepted."""
-        self.dropped = Strangers()
+        self.dropped = DroppedConnections()
         """Why peers were turned away."""
 
     async def serve(self, listener: Listener) -> None:

@@ -11,7 +11,7 @@ from emucoll.errors import ConnectionClosed, EmucollError
 from emucoll.faulttolerance.message_reader import close_on_timeout
 from emucoll.net.base import Address, Channel, Listener, begin_drive
 from emucoll.net.waits import DirectTask
-from emucoll.trace import Strangers
+from emucoll.trace import DroppedConnections
 from emucoll.wire.nccl import HELLO_BYTES, SocketType, check_hello, pack_hello
 
 _MAGIC_BYTES = 8
@@ -47,7 +47,11 @@ class EpochListener:
     )
 
     def __init__(
-        self, listener: Listener, magic: int, unexpected_clients: Strangers, handshake_s: float
+        self,
+        listener: Listener,
+        magic: int,
+        unexpected_clients: DroppedConnections,
+        handshake_s: float,
     ) -> None:
         """Make a listener for a job's `magic`. A peer has `handshake_s` to send its hello.
         `unexpected_clients` collects the reasons why peers were turned away.

@@ -17,7 +17,7 @@ from emucoll.faulttolerance.replica import Replica
 from emucoll.faulttolerance.replica_ranks import ReplicaRanks
 from emucoll.faulttolerance.views import Member, View, healing_sources
 from emucoll.net.base import Channel, Clock, Network, within
-from emucoll.trace import Strangers
+from emucoll.trace import DroppedConnections
 from emucoll.wire.address import ADDRESS_BYTES, pack_address, unpack_address
 from emucoll.wire.replicas import (
     FEW_BYTES,
@@ -68,7 +68,7 @@ class Manager:
         self._listener = network.listen()
         self.address = self._listener.address
         """The address at which its ranks and other managers reach it."""
-        self.dropped = Strangers()
+        self.dropped = DroppedConnections()
         """Why peers were turned away."""
         self._leader = make_coordinator_client(network, replica)
         self._ranks = ReplicaRanks(replica.ranks, clock.now, self._leader.disconnect)

@@ -8,13 +8,15 @@ the clients should do.
 import asyncio
 
 from emucoll.net.base import Channel, Clock
-from emucoll.trace import Strangers
+from emucoll.trace import DroppedConnections
 
 
 class Overdue:
     """The clients for which a server is waiting for one particular reason, and since when."""
 
-    def __init__(self, clock: Clock, limit_s: float, reason: str, dropped: Strangers) -> None:
+    def __init__(
+        self, clock: Clock, limit_s: float, reason: str, dropped: DroppedConnections
+    ) -> None:
         """Close a client's connection after `limit_s` seconds, and add `reason` to `dropped`."""
         self._clock = clock
         self._limit_s = limit_s

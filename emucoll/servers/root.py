@@ -15,7 +15,7 @@ from emucoll.net.base import Address, Channel, Clock, Listener, Network, within
 from emucoll.net.retries import nccl_backoff, nccl_backoff_2_23, pause_s
 from emucoll.servers.root_state import CollectingRootState, RootState
 from emucoll.spans import ANSWER, CHECK_IN, SpanLog
-from emucoll.trace import Strangers
+from emucoll.trace import DroppedConnections
 from emucoll.wire.nccl import (
     HELLO_BYTES,
     LENGTH_BYTES,
@@ -62,7 +62,7 @@ class RootServer:
         self._backoff = nccl_backoff_2_23 if layout.collects else nccl_backoff
         self.connections = 0
         self.retries = 0
-        self.dropped = Strangers()
+        self.dropped = DroppedConnections()
         """The reasons for which connections were dropped."""
         self.reading: Channel | None = None
         """The connection whose check-in is being read, while all other peers wait; None between

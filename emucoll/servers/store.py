@@ -17,7 +17,7 @@ from emucoll.net.base import READY, Channel, Clock, Listener, begin_drive
 from emucoll.servers.overdue import Overdue
 from emucoll.servers.store_state import StoreState
 from emucoll.spans import REQUESTS, SpanLog
-from emucoll.trace import Strangers
+from emucoll.trace import DroppedConnections
 from emucoll.wire.tcpstore_parser import Request, RequestParser
 
 READ_BYTES = 256 * 1024
@@ -45,12 +45,12 @@ class StoreServer:
         handshake_s: float = 10.0,
         on_connect: Callable[[int], None] | None = None,
         unread_s: float = UNREAD_S,
-        is_stranger: Callable[[Channel], bool] = lambda _: False,
+        is_unexpected: Callable[[Channel], bool] = lambda _: False,
     ) -> None:
         """`on_connect` is called with the number of clients that have sent a valid request,
         whenever there is a new one.
 
-        `is_stranger` is called once for each of these clients. It returns true for an unexpected
+        `is_unexpected` is called once for each of these clients. It returns true for an unexpected
         client. Such clients are served too, but `on_connect` does not count them, and their
         requests are also counted separately.
         """
@@ -58,15 +58,15 @@ class StoreServer:
         self.connections = 0
         self.validated = 0
         """The number of clients that have sent a valid request, excluding unexpected ones."""
-        self.stranger_requests = 0
+        self.unexpected_requests = 0
         """The number of requests in `state.requests` that unexpected clients sent."""
         self.full = 0
         """How many times a connection could not be accepted because no descriptor was left."""
-        self.dropped = Strangers()
+        self.dropped = DroppedConnections()
         """The reasons for which clients were disconnected."""
         self._clock = clock
         self._on_connect = on_connect
-        self._is_unexpected = is_stranger
+        self._is_unexpected = is_unexpected
         self._unexpected_clients: set[Channel] = set()
         """The unexpected clients that are connected now."""
         self.spans: SpanLog | None = None
@@ -142,7 +142,7 @@ class StoreServer:
                 if channel in self._newcomers.since and parser.completed:
                     self._count_valid_client(channel)
                 if self._unexpected_clients and channel in self._unexpected_clients:
-                    self.stranger_requests += len(parser.completed)
+                    self.unexpected_requests += len(parser.completed)
                 if self.on_batch is not None:
                     for request in parser.completed:
                         if len(request.keys) > 1:

@@ -52,7 +52,7 @@ _CACHED_FROM_KEYS: Final = 64
 
 LONG_VALUE_BYTES: Final = 1024
 """The length from which on a copy for each of 100,000 ranks takes more than 100 MB."""
-TOLD_KEYS = 3
+REPORTED_KEYS = 3
 """The number of most requested keys that a store reports."""
 
 
@@ -181,7 +181,7 @@ class StoreState(Generic[Client]):
         stuck = [(key, len(waiters)) for key, waiters in self._waiting.items()]
         return sorted(stuck, key=lambda item: (-item[1], item[0]))
 
-    def hottest(self, count: int = TOLD_KEYS) -> list[tuple[bytes, int]]:
+    def hottest(self, count: int = REPORTED_KEYS) -> list[tuple[bytes, int]]:
         """Return up to `count` keys that were requested more than once, with the number of
         requests, the highest first. GET and ADD count for their key, and MULTI_GET for the first
         key of its list.

@@ -142,12 +142,12 @@ def _accept_next(server: Record, events: Heap, clients: Records, established: Ar
 CLIENT = np.dtype(
     [
         *CONNECTING,
-        ("tells_bytes", np.int64),  # bytes that it publishes; the store sends no answer to them
+        ("published_bytes", np.int64),  # bytes that it publishes; the store sends no answer to them
         ("request", np.int64),  # the number of its current request, or of its next one
         ("reads_left", np.int64),  # reads that it still needs for the whole answer
         ("is_accepted", np.bool_),
         ("is_read", np.bool_),  # is the store's CPU busy reading from it?
-        ("has_told", np.bool_),  # has the store received, but not read, its published data?
+        ("has_published", np.bool_),  # has the store received, but not read, its published data?
         ("has_asked", np.bool_),  # has the store received, but not read, its request?
         ("is_heard", np.bool_),  # has the store read its published data?
         ("is_held", np.bool_),  # does its answer wait for the next client's published data?
@@ -175,7 +175,7 @@ ASK = np.dtype(
 )
 """See `emucoll.sim.clients.Ask`. Arrays of them are indexed by `[client, request]`."""
 
-TOLD, ASKED, READ, ANSWERED, TAKEN = range(4, 9)
+PUBLISHED, ASKED, READ, ANSWERED, TAKEN = range(4, 9)
 """The events of a request: the client's published data reaches the store; the request reaches the
 store; the store has read what had arrived; the answer reaches the client; the client has read a
 part of it.
@@ -184,9 +184,9 @@ part of it.
 
 def _send_request(server: Record, events: Heap, asks: Records, client: Record) -> None:
     """Let a client make its next request, preceded by any data that it has to publish."""
-    if client.request == server.awaiting and client.tells_bytes > 0:
+    if client.request == server.awaiting and client.published_bytes > 0:
         _spend_cpu(server, client, server.prepare_s)
-        _send_to_server(server, events, client, client.tells_bytes, TOLD)
+        _send_to_server(server, events, client, client.published_bytes, PUBLISHED)
     request_bytes = asks[client.index][client.request].request_bytes
     if request_bytes > 0:
         _send_to_server(server, events, client, request_bytes, ASKED)
@@ -196,7 +196,7 @@ def _begin_read(server: Record, events: Heap, client: Record) -> None:
     """Let the store begin to read what a client has sent, if it has accepted the client and is not
     already reading from it.
     """
-    if client.is_accepted and not client.is_read and (client.has_told or client.has_asked):
+    if client.is_accepted and not client.is_read and (client.has_published or client.has_asked):
         client.is_read = True
         schedule(events, _spend_cpu(server, server, server.serve_s), READ, client.index)
 
@@ -208,8 +208,8 @@ def _handle(
     now. `held` has the clients whose request is answered only after all clients have published.
     """
     client.is_read = False
-    if client.has_told:
-        client.has_told = False
+    if client.has_published:
+        client.has_published = False
         server.untold -= 1
         client.is_heard = True
         previous = clients[client.index - 1]
@@ -302,8 +302,8 @@ def ask(
             client.is_accepted = True
             _begin_read(server, events, client)
             _accept_next(server, events, clients, established)
-        elif what == TOLD:
-            client.has_told = True
+        elif what == PUBLISHED:
+            client.has_published = True
             _begin_read(server, events, client)
         elif what == ASKED:
             client.has_asked = True

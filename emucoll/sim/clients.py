@@ -76,7 +76,7 @@ def ask_all(
     clients["latency_s"] = clients["handshake_latency_s"] = latency_s
     if costs.handshake_latency_s is not None:
         clients["handshake_latency_s"] = costs.handshake_latency_s
-    clients["tells_bytes"][list(published)] = list(published.values())
+    clients["published_bytes"][list(published)] = list(published.values())
     prices = ("connect_s", "accept_s", "send_s", "recv_s", "byte_s")
     store = one_record(
         events.STORE,
@@ -85,7 +85,7 @@ def ask_all(
         backlog=min(backlog, costs.somaxconn),
         awaiting=awaiting,
         awaits_next=awaits_next,
-        untold=0 if awaits_nobody else int(np.count_nonzero(clients["tells_bytes"])),
+        untold=0 if awaits_nobody else int(np.count_nonzero(clients["published_bytes"])),
         serve_s=costs.recv_s if costs.store_read_s is None else costs.store_read_s,
         prepare_s=prepare_s,
         **{name: getattr(costs, name) for name in prices},

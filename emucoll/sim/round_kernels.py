@@ -66,7 +66,7 @@ def _read_each(cpu: Array, leaves: Array, latency_s: Array, noise_s: Array, recv
             cpu[r] = max(cpu[r], leaves[r] + latency_s[r]) + recv_s
 
 
-def play(
+def simulate_rounds(
     cpu: Array,
     wire: Array,
     exchanges: Array,

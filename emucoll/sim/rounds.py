@@ -37,7 +37,7 @@ _MAX_MESSAGES_PER_CALL = 50_000_000
 """The most messages in one call of compiled code. They take about 0.1 s, during which no signal is
 handled and no progress is reported.
 """
-_PLAY = Kernel(round_kernels.play, step_s=10e-6, needs_arrays=True)
+_SIMULATE_ROUNDS = Kernel(round_kernels.simulate_rounds, step_s=10e-6, needs_arrays=True)
 """A step is one message of up to a block of ranks."""
 Times: TypeAlias = npt.NDArray[np.float64]
 """Seconds, one value for each rank."""
@@ -157,7 +157,7 @@ def _without_block_numbers(exchanges: tuple[Exchange, ...]) -> object:
     ]
 
 
-def play(
+def simulate_rounds(
     schedule: Schedule,
     rounds: int,
     record_bytes: int,
@@ -367,7 +367,7 @@ class _RoundShape:
         for first in range(0, len(places), at_once):
             chunk = places[first : first + at_once]
             arrays = cpu, wire, *shape, pool, chunk, prices, slow_ranks, slower, *scratch
-            _PLAY.run(*arrays, steps=steps)
+            _SIMULATE_ROUNDS.run(*arrays, steps=steps)
 
 
 def _window_max(values: Times, first: int, last: int, width: int) -> Times:

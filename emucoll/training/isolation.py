@@ -14,8 +14,8 @@ import math
 from dataclasses import dataclass, replace
 
 from emucoll.training.model import (
-    Job,
     Parts,
+    TrainingJob,
     best_interval_s,
     effective,
     first_order,
@@ -47,7 +47,7 @@ class Isolation:
     spares: int = 0
     """Further replicas that stand by. They add no capacity, but fail as often as the others."""
 
-    def out_s(self, job: Job) -> float:
+    def out_s(self, job: TrainingJob) -> float:
         """Return the seconds from a replica's failure until it is back, if it does not fail again
         meanwhile.
         """
@@ -56,13 +56,13 @@ class Isolation:
         init_s = job.init_s if self.init_s is None else self.init_s
         return job.detection_s + job.restart_s + init_s
 
-    def degraded_s(self, job: Job) -> float:
+    def degraded_s(self, job: TrainingJob) -> float:
         """Return the part of `out_s` that follows the stall, in which the others work without the
         replica.
         """
         return max(0.0, self.out_s(job) - self.stall_s)
 
-    def confined_mtbf_s(self, job: Job) -> float:
+    def confined_mtbf_s(self, job: TrainingJob) -> float:
         """Return the mean seconds between two failures that are confined to a replica, of any
         replica.
         """
@@ -74,7 +74,7 @@ class Isolation:
 class Split:
     """An isolated job, divided into two halves that are treated as independent."""
 
-    whole: Job
+    whole: TrainingJob
     """The job as a whole, with only the failures that stop all replicas and go back to a
     checkpoint.
     """
@@ -86,7 +86,7 @@ class Split:
     """The share of capacity that is missing while replicas are out."""
 
 
-def split(job: Job, isolation: Isolation) -> Split:
+def split(job: TrainingJob, isolation: Isolation) -> Split:
     """Divide a job into the job as a whole and its replicas.
 
     While the job is not stalled, a replica is up for R mtbf on average, then out for R mtbf (exp(x)
@@ -114,7 +114,7 @@ def split(job: Job, isolation: Isolation) -> Split:
     )
 
 
-def isolated_effective(job: Job, isolation: Isolation, interval_s: float) -> float:
+def isolated_effective(job: TrainingJob, isolation: Isolation, interval_s: float) -> float:
     """Return the share of time in which the job makes progress that it keeps. The result is exact
     for each of the two halves of `split`, which are assumed to be independent.
     """
@@ -122,7 +122,7 @@ def isolated_effective(job: Job, isolation: Isolation, interval_s: float) -> flo
     return effective(halves.whole, interval_s) * halves.running
 
 
-def isolated_parts(job: Job, isolation: Isolation, interval_s: float) -> Parts:
+def isolated_parts(job: TrainingJob, isolation: Isolation, interval_s: float) -> Parts:
     """Return the share of `isolated_effective`, along with the shares of all that is lost."""
     halves = split(job, isolation)
     whole = parts(halves.whole, interval_s)
@@ -134,7 +134,7 @@ def isolated_parts(job: Job, isolation: Isolation, interval_s: float) -> Parts:
     )
 
 
-def isolated_best_interval_s(job: Job, isolation: Isolation) -> float:
+def isolated_best_interval_s(job: TrainingJob, isolation: Isolation) -> float:
     """Return the best interval between checkpoints with regard to the failures that stop the whole
     job, at most a day.
     """
@@ -142,7 +142,7 @@ def isolated_best_interval_s(job: Job, isolation: Isolation) -> float:
     return min(best, LONGEST_INTERVAL_S)
 
 
-def isolated_young_interval_s(job: Job, isolation: Isolation) -> float:
+def isolated_young_interval_s(job: TrainingJob, isolation: Isolation) -> float:
     """Return Young's interval with regard to the failures that are not confined to a replica, at
     most a day.
     """
@@ -152,7 +152,7 @@ def isolated_young_interval_s(job: Job, isolation: Isolation) -> float:
     )
 
 
-def isolated_first_order(job: Job, isolation: Isolation, interval_s: float) -> float:
+def isolated_first_order(job: TrainingJob, isolation: Isolation, interval_s: float) -> float:
     """Return the effective training time to first order.
 
     This is FT-HSDP's (full + degraded (R - 1) / R) / M, less the time that failures of the whole
@@ -166,7 +166,7 @@ def isolated_first_order(job: Job, isolation: Isolation, interval_s: float) -> f
     return first_order(whole, interval_s) - confined * writes
 
 
-def _unconfined_failures_job(job: Job, isolation: Isolation) -> Job:
+def _unconfined_failures_job(job: TrainingJob, isolation: Isolation) -> TrainingJob:
     """Return the job with only the failures that are not confined to a replica."""
     share = 1.0 - isolation.confined_share
     return replace(job, mtbf_s=job.mtbf_s / share if share > 0 else math.inf)

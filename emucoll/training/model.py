@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, kw_only=True)
-class Job:
+class TrainingJob:
     """The durations that determine a job's effective training time, in seconds."""
 
     mtbf_s: float
@@ -61,7 +61,7 @@ class Parts:
 # -- exact
 
 
-def effective(job: Job, interval_s: float) -> float:
+def effective(job: TrainingJob, interval_s: float) -> float:
     """Return the exact share of time that is kept, for a job without end.
 
     This is (T - C) / ((mtbf + D) exp(R / mtbf) (exp(T / mtbf) - 1)), Aupy et al. 2013, or 0 where
@@ -70,7 +70,7 @@ def effective(job: Job, interval_s: float) -> float:
     return parts(job, interval_s).productive
 
 
-def parts(job: Job, interval_s: float) -> Parts:
+def parts(job: TrainingJob, interval_s: float) -> Parts:
     """Return the share of `effective` along with the shares of all that is lost, as means over the
     time from one failure to the next.
     """
@@ -128,7 +128,7 @@ def best_interval_s(mtbf_s: float, write_s: float) -> float:
 # -- first order
 
 
-def first_order(job: Job, interval_s: float) -> float:
+def first_order(job: TrainingJob, interval_s: float) -> float:
     """Return the effective training time to first order: (1 - (u0 + interval / 2) / mtbf) / (1 +
     write / interval), where u0 is the time for which a failure stops the job (Kokolis et al., arXiv
     2410.21680v2).
@@ -153,12 +153,12 @@ def young_period_s(mtbf_s: float, write_s: float) -> float:
     return young_interval_s(mtbf_s, write_s) + write_s
 
 
-def daly_period_s(job: Job) -> float:
+def daly_period_s(job: TrainingJob) -> float:
     """Return the best period according to Daly (2004): sqrt(2 (mtbf + D + R) C) + C."""
     return math.sqrt(2 * (job.mtbf_s + job.down_s) * job.write_s) + job.write_s
 
 
-def refined_period_s(job: Job) -> float | None:
+def refined_period_s(job: TrainingJob) -> float | None:
     """Return the period called RFO by Aupy et al. 2013: sqrt(2 (mtbf - D - R) C). None if a
     recovery takes longer than the mean time between failures.
     """

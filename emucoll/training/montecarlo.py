@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.training.isolation import Isolation, split
-from emucoll.training.model import Job, effective
+from emucoll.training.model import TrainingJob, effective
 
 Floats = npt.NDArray[np.float64]
 
@@ -42,7 +42,9 @@ class Estimate:
     error: float
 
 
-def simulate(job: Job, interval_s: float, failures: int, rng: np.random.Generator) -> Estimate:
+def simulate(
+    job: TrainingJob, interval_s: float, failures: int, rng: np.random.Generator
+) -> Estimate:
     """Simulate `failures` failures of a job without end."""
     if math.isinf(job.mtbf_s):
         return Estimate(failures=0, effective=effective(job, interval_s), error=0.0)
@@ -65,7 +67,11 @@ def simulate(job: Job, interval_s: float, failures: int, rng: np.random.Generato
 
 
 def simulate_isolated(
-    job: Job, isolation: Isolation, interval_s: float, failures: int, rng: np.random.Generator
+    job: TrainingJob,
+    isolation: Isolation,
+    interval_s: float,
+    failures: int,
+    rng: np.random.Generator,
 ) -> Estimate:
     """Simulate a job with isolation: `failures` failures of replicas (see `simulate_replicas`),
     and as many of the whole job (see `simulate`).
@@ -82,7 +88,7 @@ def simulate_isolated(
 
 
 def simulate_replicas(
-    job: Job, isolation: Isolation, failures: int, rng: np.random.Generator
+    job: TrainingJob, isolation: Isolation, failures: int, rng: np.random.Generator
 ) -> Estimate:
     """Simulate replicas that fail, stall all others, recover and return, until `failures` failures
     have occurred or too many recoveries have failed. The result is the share of work that is done,
@@ -127,7 +133,7 @@ def simulate_replicas(
 
 
 def jobs_effective(
-    job: Job,
+    job: TrainingJob,
     interval_s: float,
     job_s: float,
     rng: np.random.Generator,
@@ -163,7 +169,7 @@ def jobs_effective(
 
 
 def _simulate_jobs(
-    job: Job, interval_s: float, job_s: float, rates: Floats, rng: np.random.Generator
+    job: TrainingJob, interval_s: float, job_s: float, rates: Floats, rng: np.random.Generator
 ) -> Floats:
     """Return the effective training time of one job for each factor in `rates`, by which its
     failures are more frequent than those of `job`.
@@ -191,7 +197,7 @@ def _simulate_jobs(
 
 
 def _simulate_rows(
-    job: Job,
+    job: TrainingJob,
     interval_s: float,
     job_s: float,
     mtbf_s: Floats,

@@ -11,7 +11,7 @@ from emucoll.harness.runtime.rpc.messages import (
     ServerReport,
     WaitingRanks,
 )
-from emucoll.harness.runtime.state_machine import Stage, Trouble
+from emucoll.harness.runtime.state_machine import Failure, Stage
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class Outcome:
     """The stage in which the run ended or failed."""
     forms_ring: bool = True
     """False if the ranks run a user's program, which takes the place of the stage FORMING."""
-    trouble: Trouble | None = None
+    failure: Failure | None = None
     formation_s: float | None = None
     formed_s: dict[str, float] = field(default_factory=dict)
     """The seconds that each worker's ranks took to form, from its own start."""

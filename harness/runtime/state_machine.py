@@ -85,12 +85,12 @@ class Interrupted:
     """The user has asked to end the run (Ctrl-C, SIGTERM)."""
 
 
-# -- troubles
+# -- failures
 
 
 class BlameWeight(Enum):
-    """How likely a trouble is the cause of the others and not their consequence, in ascending
-    order. The trouble of the highest weight is blamed.
+    """How likely a failure is the cause of the others and not their consequence, in ascending
+    order. The failure of the highest weight is blamed.
     """
 
     CONNECTION_LOST = 1
@@ -215,7 +215,7 @@ class Interruption:
     stage: Stage
 
 
-Failure: TypeAlias = (
+FailureEvent: TypeAlias = (
     RankFailure
     | HarnessFailure
     | ProcessLoss
@@ -224,11 +224,11 @@ Failure: TypeAlias = (
     | Rejection
     | WorkerOverLimit
 )
-"""The troubles that the controller reports as events."""
-Trouble: TypeAlias = Failure | DeadlineMissed | Standstill | LimitReached | Interruption
+"""The failures that the controller reports as events."""
+Failure: TypeAlias = FailureEvent | DeadlineMissed | Standstill | LimitReached | Interruption
 """The reason why a run did not finish."""
 
-Event: TypeAlias = ProcessEvent | Failure | TimeUp | DeadlineReached | Interrupted
+Event: TypeAlias = ProcessEvent | FailureEvent | TimeUp | DeadlineReached | Interrupted
 
 
 # -- instructions
@@ -258,7 +258,7 @@ class RunStateMachine:
     restarts: int = 0
     """How many more times all ranks are to be brought up."""
     stage: Stage = Stage.LAUNCHING
-    trouble: Trouble | None = None
+    failure: Failure | None = None
     """The likeliest cause of a failure so far; None without a failure."""
     _all: frozenset[str] = field(init=False)
     _arrived: set[str] = field(default_factory=set)
@@ -273,7 +273,7 @@ class RunStateMachine:
             return []
         match event:
             case Interrupted():
-                self.trouble = Interruption(self.stage)
+                self.failure = Interruption(self.stage)
                 return self._end_run()
             case DeadlineReached():
                 return self._on_deadline()
@@ -328,15 +328,15 @@ class RunStateMachine:
             self._arrived.clear()
         return all_arrived
 
-    def _on_failure(self, trouble: Failure) -> list[Instruction]:
+    def _on_failure(self, failure: FailureEvent) -> list[Instruction]:
         """Keep the failure that is the likeliest cause so far, which is that of the highest weight.
         After a first failure wait a short time for others, since it may be only a consequence, but
         end the run at once for a usage mistake.
         """
-        is_first = self.trouble is None
-        if self.trouble is None or trouble.weight.value > self.trouble.weight.value:
-            self.trouble = trouble
-        if isinstance(trouble, UsageMistake):
+        is_first = self.failure is None
+        if self.failure is None or failure.weight.value > self.failure.weight.value:
+            self.failure = failure
+        if isinstance(failure, UsageMistake):
             return self._end_run()
         if not is_first:
             return []
@@ -350,7 +350,7 @@ class RunStateMachine:
         if self.stage is Stage.DIAGNOSING:  # the run has failed already, and is about to end
             return []
         ranks_were_running = self.stage in (Stage.FORMING, Stage.RECORDS, Stage.GATHERING)
-        self.trouble = DeadlineMissed(self.stage)
+        self.failure = DeadlineMissed(self.stage)
         self.stage = Stage.DIAGNOSING
         if not ranks_were_running:
             return self._end_run()

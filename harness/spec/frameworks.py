@@ -47,7 +47,7 @@ def _groups_along(axes: dict[str, Axis], dimensions: str, name: str = "") -> Mes
     )
 
 
-def _with_gloo_twin(kind: Mesh) -> tuple[Mesh, Mesh]:
+def _with_gloo_copy(kind: Mesh) -> tuple[Mesh, Mesh]:
     return kind, msgspec.structs.replace(kind, name=f"{kind.name}-gloo", backend="gloo")
 
 
@@ -64,15 +64,15 @@ def _megatron_kinds(sizes: dict[str, int], has_gtp: bool) -> tuple[Mesh, ...]:
     first_and_last = (Axis(size=2, stride=last_stage_offset),) if stages.size > 1 else ()
     kinds = (
         _groups_along(dense, "gtp"),
-        *_with_gloo_twin(_groups_along(dense, "dp-cp")),
-        *_with_gloo_twin(_groups_along(dense, "dp")),
+        *_with_gloo_copy(_groups_along(dense, "dp-cp")),
+        *_with_gloo_copy(_groups_along(dense, "dp")),
         *(_groups_along(dense, dims) for dims in ("cp", "tp-pp", "tp", "pp")),
         Mesh(name="embedding", within=first_and_last, across=across_pipelines),
         Mesh(name="position-embedding", within=(), across=across_pipelines),
         *(_groups_along(dense, dims) for dims in ("tp-dp-cp", "tp-dp", "tp-cp")),
         *(_groups_along(experts, dims) for dims in ("egtp", "ep", "etp", "etp-ep", "etp-ep-pp")),
         _groups_along(experts, "etp-ep-egtp-pp"),
-        *_with_gloo_twin(_groups_along(experts, "edp")),
+        *_with_gloo_copy(_groups_along(experts, "edp")),
         _groups_along(dense, "tp-cp-dp-pp", name="optimizer"),
     )
     return tuple(kind for kind in kinds if has_gtp or "gtp" not in kind.name)

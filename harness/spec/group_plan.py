@@ -147,7 +147,7 @@ class GroupPlan:
         # PyTorch names groups by counting them, and the default group is number 0.
         index = spec.groups.index(kind)
         first_name = 1 + sum(earlier.count for earlier in spec.groups[:index])
-        # Megatron makes each gloo group right after its NCCL twin, so their names alternate.
+        # Megatron makes each gloo group right after that of NCCL, so their names alternate.
         step = 2 if any(other.backend == "gloo" for other in spec.groups[index : index + 2]) else 1
         if kind.backend == "gloo":
             first_name -= kind.count - 1

@@ -151,7 +151,7 @@ class Mesh(
     backend: Backend = "nccl"
     """PyTorch's backend for these groups. The key is absent for `nccl`.
 
-    A gloo kind directly follows its twin, the NCCL kind with the same groups.
+    A gloo kind directly follows the NCCL kind with the same groups.
     """
 
     @property

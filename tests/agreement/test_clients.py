@@ -32,7 +32,7 @@ def run_of(plan: str, n: int, cluster: str, **costs: float | None) -> VirtualRun
 def seconds(n: int, cluster: str, **costs: float | None) -> tuple[dict[str, np.ndarray], int]:
     """Of each rank in each phase; and how many events it took."""
     run = run_of(PLAN, n, cluster, **costs)
-    assert run.run().trouble is None
+    assert run.run().failure is None
     phases = zip(run.trace.names, run.trace.wall, strict=True)
     found_s = {name: np.array(wall) for name, wall in phases if name != IDLE}
     return {**found_s, "total": np.array(run.totals)}, run.loop.events
@@ -67,4 +67,4 @@ def test_each_phase_takes_each_rank_as_long(
 
 def test_a_store_that_forms_the_ring_too_is_not_played_in_numbers() -> None:
     run = run_of(f"{__name__}:STORE_FOR_BOTH", 129, "h100-roce-98k")
-    assert run.run().trouble is not None
+    assert run.run().failure is not None

@@ -58,7 +58,7 @@ def observe(spec: Spec, setting: Setting) -> tuple[list[object], bool]:
     servers = [*run.roots] or [run.store]
     is_played = not any(server and server.connections for server in servers)
     assert bool(run.ranks) != is_played  # ranks are created only to run
-    return [*phases, run.totals, outcome.formation_s, type(outcome.trouble)], is_played
+    return [*phases, run.totals, outcome.formation_s, type(outcome.failure)], is_played
 
 
 def compare(spec: Spec, setting: Setting) -> bool:

@@ -20,7 +20,7 @@ from emucoll.rank import Rank
 from emucoll.sim.cost import Costs
 from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.network import Serial, VirtualWorld
-from emucoll.sim.rounds import Noise, Times, play, wires
+from emucoll.sim.rounds import Noise, Times, simulate_rounds, wires
 from emucoll.trace import Trace
 from tests.cases import covering_pairs
 
@@ -110,7 +110,9 @@ def by_rounds(
 ) -> tuple[Times, int, int]:
     schedule = ALLGATHERS[allgather]
     wiring = wires(np.arange(n) // RANKS_PER_HOST, costs)
-    played = play(schedule, schedule.rounds(n), record_bytes, starts, costs, wiring, noise, slow)
+    played = simulate_rounds(
+        schedule, schedule.rounds(n), record_bytes, starts, costs, wiring, noise, slow
+    )
     return played.finish, played.messages, played.bytes
 
 
@@ -159,7 +161,7 @@ def test_only_who_uses_both_directions_of_a_socket_pays_for_its_lock() -> None:
 @pytest.mark.parametrize("allgather", ["ring-bidir-headerless", "ring-pipelined"])
 @pytest.mark.parametrize("n", [2, 3, 8, 9, 64, 257])
 def test_where_cpus_cost_nothing(allgather: str, n: int) -> None:
-    """Two loops that share a CPU, and reads of several blocks, are not what rounds play."""
+    """Two loops that share a CPU, and reads of several blocks, are not what rounds model."""
     costs = Costs(latency_s=20 * US, intra_host_latency_s=3 * US)
     events = by_events(allgather, n, 28, np.zeros(n), costs)
     rounds = by_rounds(allgather, n, 28, np.zeros(n), costs)

@@ -10,7 +10,7 @@ import pytest
 from emucoll.collectives import ALLGATHERS
 from emucoll.formation import FORMATIONS
 from emucoll.sim.cost import Costs
-from emucoll.sim.rounds import play, wires
+from emucoll.sim.rounds import simulate_rounds, wires
 from tests.agreement.measure import form, gather
 from tests.worlds import Sent, default_world, make_world
 
@@ -38,7 +38,7 @@ def by_a_world(name: str, allgather: str, n: int, record_bytes: int, more: int =
 def by_rounds(allgather: str, n: int, record_bytes: int, more: int = 0) -> Sent:
     schedule, costs = ALLGATHERS[allgather], Costs()
     starts, wiring = np.zeros(n), wires(np.arange(n), costs)
-    played = play(schedule, schedule.rounds(n), record_bytes, starts, costs, wiring)
+    played = simulate_rounds(schedule, schedule.rounds(n), record_bytes, starts, costs, wiring)
     return Sent(played.messages + more, played.bytes + more, 0)
 
 

@@ -7,7 +7,7 @@ import pytest
 from emucoll.errors import ConnectionClosed
 from emucoll.faulttolerance.epoch_listener import EpochListener, hello_for
 from emucoll.net.base import Channel, Network
-from emucoll.trace import Strangers
+from emucoll.trace import DroppedConnections
 from emucoll.wire.nccl import SocketType, pack_hello
 from tests.worlds import World, settle
 
@@ -20,7 +20,7 @@ class Visitors:
 
     def __init__(self, world: World, handshake_s: float = 20.0) -> None:
         self.network: Network = world.network()
-        self.strangers = Strangers()
+        self.strangers = DroppedConnections()
         self.listener = EpochListener(world.network().listen(), MAGIC, self.strangers, handshake_s)
 
     async def come(self, hello: bytes) -> Channel:
@@ -137,7 +137,7 @@ async def test_as_many_as_need_it_come_for_the_present_view(world: World) -> Non
 
 async def test_a_listener_that_closes_ends_the_wait(world: World) -> None:
     network = world.network()
-    listener = EpochListener(network.listen(), MAGIC, Strangers(), 10.0)
+    listener = EpochListener(network.listen(), MAGIC, DroppedConnections(), 10.0)
     accepting = asyncio.ensure_future(listener.accept(1))
     await settle(world)
     world.close(network)

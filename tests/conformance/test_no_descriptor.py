@@ -6,7 +6,7 @@ from emucoll.errors import ListenFailed
 from emucoll.faulttolerance.clients import Clients
 from emucoll.faulttolerance.epoch_listener import EpochListener, hello_for
 from emucoll.net.base import Address, Channel, Listener
-from emucoll.trace import Strangers
+from emucoll.trace import DroppedConnections
 from tests.background import in_background
 from tests.worlds import World
 
@@ -45,7 +45,7 @@ async def test_a_server_goes_on(world: World) -> None:
 
 
 async def test_a_rank_gives_up_one_view_and_takes_the_next(world: World) -> None:
-    listener = EpochListener(FullOnce(world.network().listen()), 7, Strangers(), 10.0)
+    listener = EpochListener(FullOnce(world.network().listen()), 7, DroppedConnections(), 10.0)
     neighbour = await world.network().connect(listener.address, 10.0)
     await neighbour.send(hello_for(7, 2))
     with pytest.raises(ListenFailed):

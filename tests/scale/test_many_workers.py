@@ -41,7 +41,7 @@ async def register(count: int) -> tuple[float, float]:
                 controller = Controller(resolve(Spec(nranks=count)), placement, id, id)
                 began, cpu_s = time.monotonic(), time.process_time()
                 outcome = await controller.run(site)
-                assert (outcome.stage, outcome.trouble) == (Stage.FORMING, UsageMistake("enough"))
+                assert (outcome.stage, outcome.failure) == (Stage.FORMING, UsageMistake("enough"))
                 return time.monotonic() - began, (time.process_time() - cpu_s) / count
             finally:
                 clients.kill()

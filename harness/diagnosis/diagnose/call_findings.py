@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from emucoll.harness.diagnosis.diagnose.findings import Finding, Kind
-from emucoll.harness.diagnosis.diagnose.flight_recorder import Call
+from emucoll.harness.diagnosis.diagnose.flight_recorder import RecordedCall
 from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
 
 MAX_LISTED = 4
@@ -29,7 +29,7 @@ class Suspicion(NamedTuple):
     """A finding, with the calls by rank that show it. Its lines are quoted from them."""
 
     finding: Finding
-    calls: Mapping[int, Call]
+    calls: Mapping[int, RecordedCall]
 
     def amend(self, **fields: Any) -> "Suspicion":
         """Return a copy whose finding has other values in these fields."""
@@ -39,7 +39,7 @@ class Suspicion(NamedTuple):
 def suspect(
     kind: Kind,
     ranks: Iterable[int],
-    calls: Mapping[int, Call],
+    calls: Mapping[int, RecordedCall],
     evidence: str,
     certain: bool = False,
 ) -> Suspicion:
@@ -52,14 +52,14 @@ def suspect(
     return Suspicion(Finding(kind, frozenset(ranks), first.name, evidence, certain, since), calls)
 
 
-def format_call(call: Call) -> str:
+def format_call(call: RecordedCall) -> str:
     """Return a phrase such as `all_reduce of 1,024 × Float at train.py:7`."""
     site = f" at {call.call_site}" if call.call_site else ""
     size = f" of {call.elements:,} × {call.dtypes}" if call.dtypes or call.elements else ""
     return f"{call.operation}{size}{site}"
 
 
-def explain_all_waiting(calls: dict[int, Call], entered: str) -> Suspicion:
+def explain_all_waiting(calls: dict[int, RecordedCall], entered: str) -> Suspicion:
     """Explain a collective that is open on all its ranks and has no proven mismatch. `calls` are by
     rank, and `entered` is the beginning of the evidence. Equal calls of a listed group settle
     where the job is stuck, although no culprit is certain, since all wait.
@@ -92,7 +92,7 @@ def explain_all_waiting(calls: dict[int, Call], entered: str) -> Suspicion:
 
 
 def find_mismatch(
-    calls: dict[int, Call], group_size: int, signature_counts: Counter[object]
+    calls: dict[int, RecordedCall], group_size: int, signature_counts: Counter[object]
 ) -> Suspicion | None:
     """Return a finding against the ranks whose call of one collective differs from the majority's,
     or None if all agree. In a tie, blame those whose signature is rarer in the whole job; if that

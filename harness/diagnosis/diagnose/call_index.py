@@ -8,9 +8,9 @@ from collections import defaultdict
 
 from emucoll.harness.diagnosis.diagnose.flight_recorder import (
     DEFAULT_GROUP,
-    Call,
     Dump,
     Group,
+    RecordedCall,
 )
 
 NEED_ALL_RANKS = (
@@ -46,9 +46,9 @@ class CallIndex:
         self._close_unretired_calls()
         self._ranks_that_may_wait: set[int] = set()
         self._close_completed_batches()
-        self.collectives: defaultdict[Group, dict[int, dict[int, Call]]] = defaultdict(dict)
+        self.collectives: defaultdict[Group, dict[int, dict[int, RecordedCall]]] = defaultdict(dict)
         """By group, number and rank."""
-        self.stuck_in: dict[int, Call] = {}
+        self.stuck_in: dict[int, RecordedCall] = {}
         """The oldest open call of each rank that has one."""
         for rank, dump in self.dumps.items():
             for call in dump.calls:
@@ -67,7 +67,7 @@ class CallIndex:
             return set(range(self._nranks))
         return set(group.members or self._last_numbers[group])
 
-    def waits_in(self, rank: int, call: Call) -> bool:
+    def waits_in(self, rank: int, call: RecordedCall) -> bool:
         """Return whether a rank's open call is its oldest, or in one batch with the oldest."""
         oldest = self.stuck_in[rank]
         return (call.group, call.number, call.is_p2p) == (
@@ -76,7 +76,7 @@ class CallIndex:
             oldest.is_p2p,
         )
 
-    def has_entered(self, rank: int, call: Call) -> bool | None:
+    def has_entered(self, rank: int, call: RecordedCall) -> bool | None:
         """Return whether a rank has made its call of the same collective as `call`, or None if its
         dump does not tell. A call that the dump lacks may have completed, or been overwritten.
         """
@@ -99,7 +99,7 @@ class CallIndex:
             return None
         return False
 
-    def is_surely_absent(self, rank: int, call: Call) -> bool:
+    def is_surely_absent(self, rank: int, call: RecordedCall) -> bool:
         """Return whether an idle rank's dump proves that it has not come to a collective, and
         waits for nothing else.
         """

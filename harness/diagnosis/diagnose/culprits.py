@@ -9,7 +9,7 @@ from emucoll.harness.diagnosis.diagnose.common_cause import (
     describe_common_hosts,
 )
 from emucoll.harness.diagnosis.diagnose.findings import ABSENCES, Finding, Kind
-from emucoll.harness.diagnosis.diagnose.job import Job
+from emucoll.harness.diagnosis.diagnose.job import DiagnosedJob
 from emucoll.harness.diagnosis.diagnose.rules.order import choose, may_be_certain
 from emucoll.harness.diagnosis.diagnose.rules.wording import UNKNOWN_PHASE
 from emucoll.harness.diagnosis.diagnose.schema import Culprit, SourceLine
@@ -32,7 +32,7 @@ class Blame(NamedTuple):
     lines: list[SourceLine]
 
 
-def find_culprits(findings: list[Finding], job: Job) -> Iterator[Blame]:
+def find_culprits(findings: list[Finding], job: DiagnosedJob) -> Iterator[Blame]:
     """Yield the culprits, the first cause first. `findings` are as `weigh` orders them."""
     is_blocked = any(finding.kind is not Kind.LATE for finding in findings)
     relevant = [finding for finding in findings if not (is_blocked and finding.kind is Kind.LATE)]
@@ -67,7 +67,7 @@ def find_culprits(findings: list[Finding], job: Job) -> Iterator[Blame]:
         blamed |= ranks
 
 
-def _make_culprit(finding: Finding, job: Job) -> Culprit:
+def _make_culprit(finding: Finding, job: DiagnosedJob) -> Culprit:
     """Return the culprit for a finding, with what its ranks have in common, or with the process or
     host of a single rank.
     """
@@ -106,13 +106,15 @@ def _make_culprit(finding: Finding, job: Job) -> Culprit:
     )
 
 
-def fail_alike(finding: Finding, job: Job) -> bool:
+def fail_alike(finding: Finding, job: DiagnosedJob) -> bool:
     """Return whether every rank of the job has this error of its own."""
     is_own = finding.kind in (Kind.FAILED, Kind.DIED)
     return is_own and len(finding.ranks) >= max(2, job.nranks, job.evidence.ended_processes)
 
 
-def _describe_common_trait(ranks: frozenset[int], job: Job, with_groups: bool) -> str | None:
+def _describe_common_trait(
+    ranks: frozenset[int], job: DiagnosedJob, with_groups: bool
+) -> str | None:
     """Return the hosts or the group that consist of exactly these ranks, if there are any."""
     if len(ranks) < 2:
         return None

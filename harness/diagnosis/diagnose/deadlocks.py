@@ -15,7 +15,7 @@ from emucoll.harness.diagnosis.diagnose.call_findings import (
 )
 from emucoll.harness.diagnosis.diagnose.call_index import CallIndex
 from emucoll.harness.diagnosis.diagnose.findings import Kind
-from emucoll.harness.diagnosis.diagnose.flight_recorder import Call, Group
+from emucoll.harness.diagnosis.diagnose.flight_recorder import Group, RecordedCall
 from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
 
 
@@ -35,9 +35,9 @@ class _Transfers:
 
     def __init__(self, index: CallIndex) -> None:
         self._index = index
-        self._running: defaultdict[int, list[tuple[int, Call]]] = defaultdict(list)
+        self._running: defaultdict[int, list[tuple[int, RecordedCall]]] = defaultdict(list)
         """The peers and calls of each rank's oldest open batch."""
-        self._open: defaultdict[tuple[Group, int, int], list[Call]] = defaultdict(list)
+        self._open: defaultdict[tuple[Group, int, int], list[RecordedCall]] = defaultdict(list)
         """All open calls, also the queued ones, by group, rank and peer."""
         for rank in index.stuck_in:
             for call in index.dumps[rank].calls:
@@ -46,12 +46,12 @@ class _Transfers:
                     if index.waits_in(rank, call):
                         self._running[rank].append((peer, call))
 
-    def _answers(self, rank: int, peer: int, call: Call) -> list[Call]:
+    def _answers(self, rank: int, peer: int, call: RecordedCall) -> list[RecordedCall]:
         """Return the peer's open receives for a send, or its open sends for a receive."""
         calls = self._open.get((call.group, peer, rank), ())
         return [other for other in calls if other.is_send != call.is_send]
 
-    def _is_served(self, rank: int, peer: int, call: Call) -> bool:
+    def _is_served(self, rank: int, peer: int, call: RecordedCall) -> bool:
         return any(
             answer.elements == call.elements and self._index.waits_in(peer, answer)
             for answer in self._answers(rank, peer, call)
@@ -109,7 +109,7 @@ class _Transfers:
 
 def _explain_order_of_groups(index: CallIndex) -> Suspicion:
     """Blame the ranks that wait in the group of which the smallest share is waiting."""
-    waiting: defaultdict[Group, dict[int, Call]] = defaultdict(dict)
+    waiting: defaultdict[Group, dict[int, RecordedCall]] = defaultdict(dict)
     for rank, call in index.stuck_in.items():
         waiting[call.group][rank] = call
     sizes = {group: max(1, len(index.members(group))) for group in waiting}

@@ -122,10 +122,10 @@ class Event(msgspec.Struct, gc=False, kw_only=True):
     launcher: str = ""
     """The launcher, such as `torchrun`, if it had this error itself before it started any rank."""
     is_from_kernel: bool = False
-    """True for a line of the kernel's log, which also has other jobs' troubles."""
+    """True for a line of the kernel's log, which also has other jobs' problems."""
     is_quoted: bool = False
     """True if it stands in a launcher's report of a failed process."""
-    is_hearsay: bool = False
+    is_reported_by_peer: bool = False
     """True if another rank's message reports it, so that this rank's own log may be missing."""
 
     @property

@@ -12,10 +12,10 @@ from emucoll.harness.diagnosis.diagnose.schema import SourceLine
 MAX_UNEXPLAINED = 3
 """How many lines with an unexplained error are kept."""
 MAX_KERNEL_LEAD_S = 1800.0
-"""How long before a job's first trouble a message of the kernel may be its cause."""
+"""How long before a job's first problem a message of the kernel may be its cause."""
 _ATTEMPT_FOLDER = re.compile(r"attempt_(?P<number>\d{1,6})/\d{1,3}/[^/]*$")
 """Matches where torchrun's --log-dir has a rank's output."""
-_TROUBLES = frozenset(EventKind) - {EventKind.PROGRESS, EventKind.WAITS}
+_PROBLEMS = frozenset(EventKind) - {EventKind.PROGRESS, EventKind.WAITS}
 _SHOWS_WAITING = (EventKind.WAITS, EventKind.TIMED_OUT, EventKind.LOST_PEER)
 
 
@@ -125,9 +125,9 @@ class Evidence:
     @property
     def has_failed(self) -> bool:
         """Whether anything shows that the job has failed, beyond errors that it may handle."""
-        troubles = (event for event in self.events if event.kind in _TROUBLES)
+        problems = (event for event in self.events if event.kind in _PROBLEMS)
         return self.failure_notice is not None or any(
-            not event.may_be_handled for event in troubles
+            not event.may_be_handled for event in problems
         )
 
     @property
@@ -205,17 +205,17 @@ class Evidence:
 
     def _set_survived_errors_aside(self) -> None:
         """Mark errors that seem survived as handled, if there is no other sign of a failure."""
-        troubles = [event for event in self.events if event.kind in _TROUBLES]
+        problems = [event for event in self.events if event.kind in _PROBLEMS]
         # When training has finished, ranks lose their peers as these exit.
         has_finished = self.finish_notice is not None
         are_harmless = (
             event.may_be_handled
             or event.seems_survived
             or (has_finished and event.kind is EventKind.LOST_PEER and not event.is_confirmed)
-            for event in troubles
+            for event in problems
         )
         if self.failure_notice is None and all(are_harmless):
-            for event in troubles:
+            for event in problems:
                 event.may_be_handled = True
 
     def _take_garbled_objects_as_waits(self) -> None:
@@ -239,11 +239,11 @@ class Evidence:
             event.may_be_handled |= event.kind is EventKind.FAILED and event.what in garbled
 
     def _set_old_kernel_messages_aside(self) -> None:
-        """Mark the kernel's messages from long before the job's first trouble as survived."""
-        troubles = (
-            event for event in self.events if event.kind in _TROUBLES and not event.is_from_kernel
+        """Mark the kernel's messages from long before the job's first problem as survived."""
+        problems = (
+            event for event in self.events if event.kind in _PROBLEMS and not event.is_from_kernel
         )
-        starts_s = [event.time_s - event.waited_s for event in troubles if event.time_s is not None]
+        starts_s = [event.time_s - event.waited_s for event in problems if event.time_s is not None]
         oldest_s = min(starts_s, default=0.0) - MAX_KERNEL_LEAD_S
         for event in self.events:
             if event.is_from_kernel and event.time_s is not None and event.time_s < oldest_s:

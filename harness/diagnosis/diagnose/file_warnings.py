@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from emucoll.harness.diagnosis.diagnose.job import Job
+from emucoll.harness.diagnosis.diagnose.job import DiagnosedJob
 from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
 from emucoll.harness.diagnosis.nccl_logs.archives import DAMAGED
 from emucoll.harness.formatting import pluralize
@@ -12,7 +12,7 @@ MAX_NAMED = 3
 """The most files or versions that the warnings name. The JSON's `read` has all files."""
 
 
-def file_warnings(job: Job) -> Iterator[RunWarning]:
+def file_warnings(job: DiagnosedJob) -> Iterator[RunWarning]:
     """Yield the warnings about a job's files."""
     unread = [file for file in job.files.files_read if file.why]  # `why` it was not read
     # Damaged files come last, because the user can do least about them.

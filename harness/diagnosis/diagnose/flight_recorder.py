@@ -59,7 +59,7 @@ class Group:
         return f"process group {self.name}{suffix}"
 
 
-class Call(NamedTuple):
+class RecordedCall(NamedTuple):
     """One rank's part in a collective, or a send or receive."""
 
     group: Group
@@ -132,7 +132,7 @@ class Dump(NamedTuple):
     """What is kept of one rank's dump."""
 
     file: str
-    calls: list[Call]
+    calls: list[RecordedCall]
     """In the order in which the rank made them."""
     first_s: float
     last_s: float
@@ -302,11 +302,11 @@ def _read_calls(
     groups: dict[str, Group],
     counters: Counters,
     has_ended_entries: bool,
-) -> list[Call]:
+) -> list[RecordedCall]:
     """Return all open calls of a dump and the last `KEPT_CALLS` finished ones of each group, oldest
     first. `groups` is by name.
     """
-    calls: list[Call] = []
+    calls: list[RecordedCall] = []
     finished: defaultdict[tuple[Group, bool], int] = defaultdict(int)
     later_p2p: dict[Group, Entry] = {}
     following: Entry | None = None
@@ -343,7 +343,7 @@ def _read_calls(
                 continue
         for entry in _parts(batch):
             # Strings are interned, since all ranks have the same few.
-            call = Call(
+            call = RecordedCall(
                 group=group,
                 number=(entry.p2p_seq_id if is_p2p else 0) or entry.collective_seq_id,
                 operation=sys.intern(entry.profiling_name.partition(":")[2]),

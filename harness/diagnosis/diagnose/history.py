@@ -37,7 +37,7 @@ def describe_history(evidence: Evidence) -> list[str]:
     return sentences
 
 
-def describe_doubts(evidence: Evidence) -> list[str]:
+def describe_uncertainty(evidence: Evidence) -> list[str]:
     """Return sentences about signs that a failure did not end the job, although none proves it."""
     if finish := evidence.finish_notice:
         return [f"Training itself has finished, according to {format_place(finish)}."]

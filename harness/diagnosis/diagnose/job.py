@@ -12,7 +12,7 @@ from emucoll.harness.diagnosis.init_analysis.collector import Logs
 _MAX_LISTED_SIZES = 3
 
 
-class Job:
+class DiagnosedJob:
     """Everything that the files show of one job."""
 
     def __init__(self, files: JobFiles, logs: Logs) -> None:
@@ -80,7 +80,7 @@ class Job:
             from_dumps = _uncertain(from_dumps)  # a missing rank may be initializing, too
         if self.inits.nranks < self.nranks:  # the logs show only subgroups
             from_logs = [finding._replace(ranks=frozenset()) for finding in _uncertain(from_logs)]
-            from_dumps = self._doubt_ranks_that_may_be_initializing(from_dumps)
+            from_dumps = self._uncertain_if_initializing(from_dumps)
         if self._is_ras_partial:
             from_ras = _uncertain(from_ras)
         elif ras.nranks == self.inits.nranks and self.inits.logs_are_complete:
@@ -90,13 +90,13 @@ class Job:
             # Dumps tell the groups and the arguments of calls, which stderr leaves to guess.
             from_events = [finding for finding in from_events if finding.kind not in OWN_MISTAKES]
         findings = weigh([*from_events, *from_logs, *from_dumps, *from_ras], self.evidence)
-        is_doubtful = self.files.dumps.unknown_versions or self.may_be_several_jobs
+        is_uncertain = self.files.dumps.unknown_versions or self.may_be_several_jobs
         may_have_gone_on = self.evidence.has_steps_after_failure
-        return _uncertain(findings) if is_doubtful or may_have_gone_on else findings
+        return _uncertain(findings) if is_uncertain or may_have_gone_on else findings
 
     def _confirm_death(self, finding: Finding) -> Finding:
         """Make it certain that a few ranks which do not answer RAS are gone. RAS itself waits a
-        minute before it says so, but the logs of all ranks show no other trouble to wait for.
+        minute before it says so, but the logs of all ranks show no other problem to wait for.
         """
         is_minority = 0 < 2 * len(finding.ranks) < self.nranks
         return (
@@ -117,7 +117,7 @@ class Job:
             event.is_confirmed = False  # a rank can allocate on any GPU of its host
         return rank
 
-    def _doubt_ranks_that_may_be_initializing(self, findings: list[Finding]) -> list[Finding]:
+    def _uncertain_if_initializing(self, findings: list[Finding]) -> list[Finding]:
         """Return the dumps' findings, made uncertain if several ranks that never came share a
         process group without any call. Some may only be waiting in its initialization, which no
         dump shows.

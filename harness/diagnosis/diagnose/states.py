@@ -78,7 +78,11 @@ def _deciding_event(events: list[Event], is_culprit: bool) -> Event | None:
 
     def order(event: Event) -> tuple[bool, int, bool]:
         is_later = not is_culprit and event.kind not in _GAVE_UP
-        return is_later, _KIND_ORDER[event.kind], event.exit_code is not None or event.is_hearsay
+        return (
+            is_later,
+            _KIND_ORDER[event.kind],
+            event.exit_code is not None or event.is_reported_by_peer,
+        )
 
     return min((event for event in events if not event.may_be_handled), key=order, default=None)
 

@@ -22,7 +22,7 @@ from emucoll.harness.diagnosis.diagnose.call_index import NEED_ALL_RANKS, CallIn
 from emucoll.harness.diagnosis.diagnose.deadlocks import explain_deadlock
 from emucoll.harness.diagnosis.diagnose.events import Event, EventKind
 from emucoll.harness.diagnosis.diagnose.findings import Finding, Kind
-from emucoll.harness.diagnosis.diagnose.flight_recorder import Call, Dumps, Group
+from emucoll.harness.diagnosis.diagnose.flight_recorder import Dumps, Group, RecordedCall
 from emucoll.harness.diagnosis.diagnose.late_ranks import find_late_ranks
 from emucoll.harness.diagnosis.diagnose.schema import SourceLine
 from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
@@ -120,7 +120,7 @@ class Collectives:
             if may_block and (suspicion := self._check_collective(group, calls)):
                 yield suspicion.amend(certain=False) if group.counts_batches else suspicion
 
-    def _check_collective(self, group: Group, calls: dict[int, Call]) -> Suspicion | None:
+    def _check_collective(self, group: Group, calls: dict[int, RecordedCall]) -> Suspicion | None:
         """Find who blocks a collective, whose calls are given by rank. Return None if nobody does,
         or if the cause lies in another call.
         """
@@ -165,7 +165,7 @@ class Collectives:
         )
 
     def _blame_ranks_without_dump(
-        self, no_dump: set[int], calls: dict[int, Call], entered: str
+        self, no_dump: set[int], calls: dict[int, RecordedCall], entered: str
     ) -> Suspicion:
         """Blame ranks without a dump for a collective of gloo, which retires a call that failed
         like any other. If its ranks went on to further calls, only their last one can have failed.
@@ -178,7 +178,7 @@ class Collectives:
         return suspect(Kind.NO_DUMP, no_dump, same, f"it is the last call of {format_ranks(same)}")
 
     def _blame_idle(
-        self, idle: set[int], calls: dict[int, Call], entered: str, is_blocked: bool
+        self, idle: set[int], calls: dict[int, RecordedCall], entered: str, is_blocked: bool
     ) -> Suspicion:
         """Blame the ranks that are absent from a collective and have no open call."""
         sample = next(iter(calls.values()))
@@ -206,7 +206,7 @@ class Collectives:
             certain = False
         return suspect(Kind.NEVER_CAME, idle, calls, evidence, certain)
 
-    def _may_wait_unrecorded(self, calls: dict[int, Call]) -> bool:
+    def _may_wait_unrecorded(self, calls: dict[int, RecordedCall]) -> bool:
         """Return whether an idle rank may be waiting in a send or receive of gloo: the job makes
         such calls, or another rank is idle too and could be its peer.
         """
@@ -216,7 +216,7 @@ class Collectives:
             several_are_idle or any(dump.has_unrecorded_calls for dump in dumps)
         )
 
-    def _blame_unlisted_members(self, calls: dict[int, Call]) -> Suspicion | None:
+    def _blame_unlisted_members(self, calls: dict[int, RecordedCall]) -> Suspicion | None:
         """Blame idle ranks for the first collective of a gloo subgroup. Its members are known only
         by their calls, so any rank that is in some subgroup may be one that never came.
         """
@@ -255,7 +255,7 @@ class Collectives:
         lines = (self._quote(rank, calls.get(rank)) for rank in (*suspects, *witnesses))
         return finding._replace(lines=tuple(lines))
 
-    def _quote(self, rank: int, call: Call | None) -> SourceLine:
+    def _quote(self, rank: int, call: RecordedCall | None) -> SourceLine:
         """Return a call of a rank in words, or else where the rank stands."""
         dump = self._all_dumps.by_rank[rank]
         if call := call or self.stuck_in.get(rank):

@@ -1,4 +1,4 @@
-"""Turns the troubles in NCCL's logs into findings about global ranks.
+"""Turns the problems in NCCL's logs into findings about global ranks.
 
 The largest communicator is assumed to be the world. A truncated log looks like a stuck rank, so a
 conclusion from missing lines is certain only if all logs are present and complete.
@@ -27,7 +27,7 @@ from emucoll.harness.diagnosis.init_analysis.nccl_warnings import (
     most_relevant_warning,
 )
 from emucoll.harness.diagnosis.init_analysis.rank_lookup import RankLookup
-from emucoll.harness.diagnosis.init_analysis.schema import Trouble
+from emucoll.harness.diagnosis.init_analysis.schema import Problem
 from emucoll.harness.diagnosis.init_analysis.unfinished import find_stuck_ranks
 
 MIN_LATE_S = 4.0
@@ -41,7 +41,7 @@ MAX_LINES = 3
 _MAX_QUOTED = 16
 """The most findings, and the most events, whose lines are looked up in the files."""
 _BEFORE_START = "the creation of a communicator, before its Init START"
-_FINDING_KIND_BY_TROUBLE = {
+_FINDING_KIND_BY_PROBLEM = {
     "failed": Kind.FAILED,
     "rank-twice": Kind.RANK_TWICE,
     "sizes-differ": Kind.SIZES_DIFFER,
@@ -142,11 +142,11 @@ class Initializations:
                 yield f"communicator {comm.comm_id}", self._global_ranks(comm, comm.members)
 
     def findings(self, in_collective: Collection[int]) -> Iterator[Finding]:
-        """Yield a finding for each trouble of a communicator. `in_collective` are the global ranks
+        """Yield a finding for each problem of a communicator. `in_collective` are the global ranks
         whose dumps show an open call, so that they cannot be stuck in an initialization.
         """
         found = [
-            *self._troubles(in_collective),
+            *self._problems(in_collective),
             *self._skipped_split(),
             *self._first_bootstrap(),
             *self._deviating_calls(),
@@ -158,33 +158,33 @@ class Initializations:
             lines = tuple(dict.fromkeys(map(self._quotes.line, quotes)))
             yield finding._replace(lines=lines, hosts=tuple(hosts))
 
-    def _troubles(self, in_collective: Collection[int]) -> Iterator[tuple[Finding, list[Quote]]]:
-        """Yield the finding for each trouble of a communicator, with the lines that show it."""
+    def _problems(self, in_collective: Collection[int]) -> Iterator[tuple[Finding, list[Quote]]]:
+        """Yield the finding for each problem of a communicator, with the lines that show it."""
         waiting = self.waiting_ranks()
-        for trouble in self._logs.troubles:
-            if trouble.communicator is None:
+        for problem in self._logs.problems:
+            if problem.communicator is None:
                 continue  # a warning of NCCL that concerns no particular communicator
-            if trouble.kind == "late" and not self._delay_matters(trouble, trouble.communicator):
+            if problem.kind == "late" and not self._delay_matters(problem, problem.communicator):
                 continue
-            communicator = self._logs.matched[trouble.communicator]
+            communicator = self._logs.matched[problem.communicator]
             if communicator in self._outdated:
                 continue
-            name = communicator.comm_id or trouble.communicator
-            ranks = (rank for first, last in trouble.ranks for rank in range(first, last + 1))
+            name = communicator.comm_id or problem.communicator
+            ranks = (rank for first, last in problem.ranks for rank in range(first, last + 1))
             finding = Finding(
                 # A hang starts as NEVER_CAME, and is refined below.
-                kind=_FINDING_KIND_BY_TROUBLE.get(trouble.kind, Kind.NEVER_CAME),
+                kind=_FINDING_KIND_BY_PROBLEM.get(problem.kind, Kind.NEVER_CAME),
                 ranks=self._global_ranks(communicator, ranks),
                 phase=f"initialization of communicator {name} ({communicator.nranks} ranks)",
-                evidence=f"NCCL's logs: {trouble.what}",
+                evidence=f"NCCL's logs: {problem.what}",
                 # Who was late is certain only if no line is missing, and no rank waits later on.
-                certain=trouble.kind != "late" or (self.logs_are_complete and not waiting),
+                certain=problem.kind != "late" or (self.logs_are_complete and not waiting),
                 since=self._start_times.get(communicator.comm_id or ""),
-                advice=trouble.next,
+                advice=problem.next,
             )
-            if trouble.kind == "failed":
+            if problem.kind == "failed":
                 finding = self._with_cause(finding)
-            if trouble.kind != "hang":
+            if problem.kind != "hang":
                 yield finding, self._deciding_lines(communicator, finding)
             elif (hang := self._refine_hang(communicator, finding, in_collective)) is not None:
                 yield hang, self._deciding_lines(communicator, hang)
@@ -197,10 +197,10 @@ class Initializations:
         cause = interpret_warning(warn).explanation or warn.text
         return finding._replace(cause=cause, cause_is_error=True)
 
-    def _delay_matters(self, trouble: Trouble, communicator_index: int) -> bool:
-        """Return whether the late ranks of `trouble` came later than start skew explains."""
+    def _delay_matters(self, problem: Problem, communicator_index: int) -> bool:
+        """Return whether the late ranks of `problem` came later than start skew explains."""
         timings = self._logs.communicators[communicator_index]
-        groups = (group for group in timings.late_groups if group.ranks[0] == trouble.ranks[0])
+        groups = (group for group in timings.late_groups if group.ranks[0] == problem.ranks[0])
         late_s = next(groups).late_s
         total_s = max((phase.max_s for phase in timings.phases), default=0.0)
         return late_s >= min(MIN_LATE_S, max(MIN_DOMINANT_LATE_S, DOMINANT_SHARE * total_s))

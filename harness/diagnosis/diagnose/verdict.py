@@ -13,8 +13,8 @@ from emucoll.harness.diagnosis.diagnose.culprits import (
 from emucoll.harness.diagnosis.diagnose.events import EventKind
 from emucoll.harness.diagnosis.diagnose.file_warnings import file_warnings
 from emucoll.harness.diagnosis.diagnose.findings import CRASHES, Finding, Kind
-from emucoll.harness.diagnosis.diagnose.history import describe_doubts, describe_history, quote
-from emucoll.harness.diagnosis.diagnose.job import Job
+from emucoll.harness.diagnosis.diagnose.history import describe_history, describe_uncertainty, quote
+from emucoll.harness.diagnosis.diagnose.job import DiagnosedJob
 from emucoll.harness.diagnosis.diagnose.loader import JobFiles
 from emucoll.harness.diagnosis.diagnose.report import format_place
 from emucoll.harness.diagnosis.diagnose.rules.stops import describe_stop_after_failure, first_stop
@@ -50,7 +50,7 @@ def diagnose(
 
 def diagnose_files(files: JobFiles, logs: Logs) -> DiagnoseResult:
     """Diagnose a job whose files have been read. `logs` is `files.logs.finish()`."""
-    job = Job(files, logs)
+    job = DiagnosedJob(files, logs)
     result = DiagnoseResult(ok=True, nranks=job.nranks or None, read=files.files_read)
     result.warnings, result.next = list(file_warnings(job)), files.release.collect_advice()
     # Only a file that could not be read to its end has a `why`.
@@ -83,7 +83,7 @@ def _nothing_read_error(files: JobFiles) -> RunError:
     )
 
 
-def _conclude(result: DiagnoseResult, job: Job) -> None:
+def _conclude(result: DiagnoseResult, job: DiagnosedJob) -> None:
     """Fill in the answer for files that are of one job."""
     findings, evidence = job.findings(), job.evidence
     blames = list(find_culprits(findings, job))
@@ -100,16 +100,16 @@ def _conclude(result: DiagnoseResult, job: Job) -> None:
     result.timeline = build_timeline(evidence)
 
 
-def _add_history(result: DiagnoseResult, job: Job) -> None:
-    """Add what the job went through before it ended, and what makes its end doubtful."""
+def _add_history(result: DiagnoseResult, job: DiagnosedJob) -> None:
+    """Add what the job went through before it ended, and what makes its end uncertain."""
     evidence = job.evidence
     history = describe_history(evidence)
     additions = history[:1]
     if result.outcome == "unknown":
-        additions += describe_doubts(evidence)
+        additions += describe_uncertainty(evidence)
     if result.culprits:
         additions = ["This was the last of several attempts."] if evidence.earlier_attempts else []
-        additions += describe_doubts(evidence)
+        additions += describe_uncertainty(evidence)
         stop = first_stop(evidence)
         if stop and stop.line and result.culprits[0].kind != Kind.STOPPED.code:
             ending = describe_stop_after_failure(stop, evidence)
@@ -119,7 +119,9 @@ def _add_history(result: DiagnoseResult, job: Job) -> None:
     result.evidence += history
 
 
-def _blame(result: DiagnoseResult, job: Job, blames: list[Blame], findings: list[Finding]) -> None:
+def _blame(
+    result: DiagnoseResult, job: DiagnosedJob, blames: list[Blame], findings: list[Finding]
+) -> None:
     """Fill in the culprits. The summary admits it if the files do not settle the answer."""
     culprit, worst = blames[0].culprit, blames[0].finding
     kind, collect_advice = worst.kind, job.files.release.collect_advice()
@@ -172,7 +174,7 @@ def _blame(result: DiagnoseResult, job: Job, blames: list[Blame], findings: list
         result.summary += "" if is_named else f" The job hangs in {culprit.phase}."
 
 
-def _outcome(kind: Kind, job: Job) -> Outcome:
+def _outcome(kind: Kind, job: DiagnosedJob) -> Outcome:
     if kind is Kind.LATE:
         return "late"
     # If peers lost their connections before anybody timed out, a process has ended.
@@ -203,7 +205,7 @@ def _remarks(findings: list[Finding], worst: Finding, blamed: set[int]) -> list[
     return remarks
 
 
-def _conclude_without_culprit(result: DiagnoseResult, job: Job) -> None:
+def _conclude_without_culprit(result: DiagnoseResult, job: DiagnosedJob) -> None:
     """Call the job healthy only if the files show work that has ended, no error, and were all read.
     Otherwise say why the outcome is unknown.
     """
@@ -211,10 +213,10 @@ def _conclude_without_culprit(result: DiagnoseResult, job: Job) -> None:
     has_calls = job.collectives.has_completed_calls
     # An initialization counts if at least one of its ranks has completed it.
     has_inits = any(comm.nranks and comm.seen > comm.incomplete for comm in job.logs.communicators)
-    # The troubles without a communicator are the warnings of NCCL.
-    warnings = [trouble for trouble in job.logs.troubles if trouble.communicator is None]
-    result.evidence = [f"NCCL's logs: {trouble.what}" for trouble in warnings[:MAX_EVIDENCE]]
-    if (files.ras.reports_trouble or not job.seen_ranks) and (
+    # The problems without a communicator are the warnings of NCCL.
+    warnings = [problem for problem in job.logs.problems if problem.communicator is None]
+    result.evidence = [f"NCCL's logs: {problem.what}" for problem in warnings[:MAX_EVIDENCE]]
+    if (files.ras.reports_problem or not job.seen_ranks) and (
         reason := files.ras.inconclusive(files.release.collect_advice())
     ):
         result.summary, result.next = reason
@@ -232,7 +234,7 @@ def _conclude_without_culprit(result: DiagnoseResult, job: Job) -> None:
             "The logs are inconclusive, because Ray has removed lines that resemble others."
         )
         result.next = "Set RAY_DEDUP_LOGS=0 in the driver's environment."
-    elif warning := next((trouble for trouble in warnings if trouble.kind == "warning"), None):
+    elif warning := next((problem for problem in warnings if problem.kind == "warning"), None):
         result.summary = f"It is unclear whether the job hangs. {warning.what}"
         result.next = warning.next
     elif files.dumps.unknown_versions:
@@ -267,11 +269,11 @@ def _conclude_without_culprit(result: DiagnoseResult, job: Job) -> None:
         result.next = None if has_calls else f"{caveat} {result.next}"
 
 
-def _admit_unexplained_error(result: DiagnoseResult, job: Job) -> None:
+def _admit_unexplained_error(result: DiagnoseResult, job: DiagnosedJob) -> None:
     """Point at the errors that name no culprit."""
     evidence = job.evidence
-    troubles = evidence.of_kind(*(kind for kind in EventKind if kind is not EventKind.PROGRESS))
-    notice = evidence.failure_notice or next((event.line for event in troubles), None)
+    problems = evidence.of_kind(*(kind for kind in EventKind if kind is not EventKind.PROGRESS))
+    notice = evidence.failure_notice or next((event.line for event in problems), None)
     has_failed = evidence.has_failed and notice is not None
     result.lines = list(
         dict.fromkeys(filter(None, (*evidence.unexplained, notice if has_failed else None)))
@@ -282,7 +284,7 @@ def _admit_unexplained_error(result: DiagnoseResult, job: Job) -> None:
     place = quote(result.lines[0])
     if has_failed:
         result.summary = (
-            f"The job has failed for an unknown reason. The first sign of trouble is at {place}"
+            f"The job has failed for an unknown reason. The first sign of a problem is at {place}"
         )
         result.next = "Pass the complete stderr of all ranks and of their launchers."
     else:
@@ -296,7 +298,7 @@ def _unread_files(result: DiagnoseResult) -> list[str]:
     return [name for name in unread if not _MACOS_METADATA.search(name)]
 
 
-def _coverage_text(job: Job) -> str:
+def _coverage_text(job: DiagnosedJob) -> str:
     return (
         f"The logs and dumps cover only {len(job.seen_ranks):,} of {job.nranks:,} ranks, which is "
         "too few for a diagnosis."

@@ -10,8 +10,8 @@ from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, 
 from emucoll.harness.diagnosis.init_analysis.match_ranks import RankMatcher
 from emucoll.harness.diagnosis.init_analysis.nccl_warnings import format_warnings
 from emucoll.harness.diagnosis.init_analysis.phases import describe_communicators
-from emucoll.harness.diagnosis.init_analysis.problems import find_troubles
-from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogFile, Trouble
+from emucoll.harness.diagnosis.init_analysis.problems import find_problems
+from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogFile, Problem
 from emucoll.harness.diagnosis.nccl_logs.parser import LogReader
 
 
@@ -23,7 +23,7 @@ class Logs:
     communicators: list[LogCommunicator] = field(default_factory=list)
     versions: dict[str, int] = field(default_factory=dict)
     """The number of processes that wrote each NCCL version."""
-    troubles: list[Trouble] = field(default_factory=list)
+    problems: list[Problem] = field(default_factory=list)
     findings: list[str] = field(default_factory=list)
     shared_threads: int = 0
     """The number of thread names that threads of several processes have."""
@@ -77,7 +77,7 @@ class LogCollector:
             files=self.files,
             communicators=communicators,
             versions=matcher.versions(),
-            troubles=find_troubles(matched, communicators, matcher.warnings, process_index, folded),
+            problems=find_problems(matched, communicators, matcher.warnings, process_index, folded),
             findings=findings,
             shared_threads=matcher.shared_threads,
             matched=matched,

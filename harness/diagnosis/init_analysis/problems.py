@@ -1,7 +1,7 @@
 """Finds what is wrong with a job from its logs, the worst first: ranks that contradict each other,
 hangs, late ranks and NCCL's warnings.
 
-Each trouble has a sentence that begins with the ranks or processes concerned, and one with advice.
+Each problem has a sentence that begins with the ranks or processes concerned, and one with advice.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -32,8 +32,8 @@ from emucoll.harness.diagnosis.init_analysis.nccl_warnings import (
 )
 from emucoll.harness.diagnosis.init_analysis.schema import (
     LogCommunicator,
-    Trouble,
-    TroubleKind,
+    Problem,
+    ProblemKind,
 )
 from emucoll.harness.diagnosis.init_analysis.unfinished import (
     STUCK_AT_TEXTS,
@@ -45,13 +45,13 @@ from emucoll.harness.formatting import as_sentence, join_words
 from emucoll.harness.spec.releases import parse_release
 
 MIN_LATE_SHARE = 0.1
-"""Late ranks are reported as a trouble if their delay is at least this share of the slowest rank's
+"""Late ranks are reported as a problem if their delay is at least this share of the slowest rank's
 Init.
 """
-_SEVERITY_ORDER: tuple[TroubleKind, ...] = get_args(TroubleKind)
-"""The kinds of troubles, the worst first."""
+_SEVERITY_ORDER: tuple[ProblemKind, ...] = get_args(ProblemKind)
+"""The kinds of problems, the worst first."""
 MAX_LISTED = 1000
-"""The highest number of ranges of ranks, and of processes, that a trouble lists."""
+"""The highest number of ranges of ranks, and of processes, that a problem lists."""
 _PRINTS_BOOTSTRAP_SINCE = (2, 23)
 """The first NCCL release that prints Bootstrap timings."""
 _TRUNCATED_LOG_HINT = "It is also possible that the log is only truncated."
@@ -65,24 +65,24 @@ _LATE_START_ADVICE = (
 )
 
 
-def find_troubles(
+def find_problems(
     communicators: Sequence[Communicator],
     descriptions: Sequence[LogCommunicator],
     warnings: Iterable[LoggedWarning],
     process_index: ProcessIndex,
     deduplicated_by_ray: bool = False,
-) -> list[Trouble]:
-    """Return the troubles of a job, the worst first. `descriptions` are those of the
+) -> list[Problem]:
+    """Return the problems of a job, the worst first. `descriptions` are those of the
     `communicators`, in the same order. In logs that are `deduplicated_by_ray`, missing lines are no
     sign of a hang.
     """
-    troubles: list[Trouble] = []
-    # Communicators with one commId but different sizes give one trouble, and no further ones.
+    problems: list[Problem] = []
+    # Communicators with one commId but different sizes give one problem, and no further ones.
     mismatched: set[int] = set()
     for indices in _find_size_mismatches(communicators):
         mismatched.update(indices)
-        trouble = _size_mismatch_trouble([communicators[index] for index in indices])
-        troubles.append(replace(trouble, communicator=indices[0]))
+        problem = _size_mismatch_problem([communicators[index] for index in indices])
+        problems.append(replace(problem, communicator=indices[0]))
     # Each other communicator may be blocked, and may have late ranks.
     secondary = set()  # these only wait for a process that is stuck in another communicator
     for index, communicator in enumerate(communicators):
@@ -90,38 +90,38 @@ def find_troubles(
             continue
         blocking = []
         if not deduplicated_by_ray and communicator.duplicate_claims:
-            blocking.append(_duplicate_rank_trouble(communicator))
+            blocking.append(_duplicate_rank_problem(communicator))
         elif not deduplicated_by_ray and (stuck := find_stuck_ranks(communicator, process_index)):
             blocking.append(_explain_hang(communicator, stuck))
             if any(process.is_stuck for process in stuck.absent.processes):
                 secondary.add(index)
         comm_id = "" if communicator.comm_id is None else f" ({communicator.comm_id})"
         prefix = f"Communicator {index}{comm_id}: " if len(communicators) > 1 else ""
-        for trouble in (*blocking, *_late_rank_troubles(descriptions[index])):
-            troubles.append(replace(trouble, communicator=index, what=prefix + trouble.what))
-    # Add the warnings that no trouble quotes yet.
-    reported = " ".join(trouble.what for trouble in troubles)
+        for problem in (*blocking, *_late_rank_problems(descriptions[index])):
+            problems.append(replace(problem, communicator=index, what=prefix + problem.what))
+    # Add the warnings that no problem quotes yet.
+    reported = " ".join(problem.what for problem in problems)
     unreported = (warning for warning in warnings if warning.warn.text.rstrip(".") not in reported)
-    troubles += _warning_troubles(unreported)
+    problems += _warning_problems(unreported)
     return sorted(
-        troubles,
-        key=lambda trouble: (
-            _SEVERITY_ORDER.index(trouble.kind),
-            trouble.communicator in secondary,
+        problems,
+        key=lambda problem: (
+            _SEVERITY_ORDER.index(problem.kind),
+            problem.communicator in secondary,
         ),
     )
 
 
-def summarize_troubles(
-    troubles: Sequence[Trouble],
+def summarize_problems(
+    problems: Sequence[Problem],
     communicators: Sequence[LogCommunicator],
     deduplicated_by_ray: bool = False,
 ) -> str | None:
-    """Return a summary: the worst trouble, that Ray has left out too much to tell, or that all
+    """Return a summary: the worst problem, that Ray has left out too much to tell, or that all
     went well. Return None if the logs are inconclusive for another reason.
     """
-    if troubles:
-        return troubles[0].what
+    if problems:
+        return problems[0].what
     if deduplicated_by_ray:
         return (
             "These logs do not show whether all ranks finished initializing, because Ray removed "
@@ -144,17 +144,17 @@ def summarize_troubles(
     )
 
 
-def _make_trouble(
-    kind: TroubleKind,
+def _make_problem(
+    kind: ProblemKind,
     ranks: Collection[int],
     processes: Iterable[Process],
     description: str,
     advice: str,
-) -> Trouble:
-    """Return a trouble that lists at most `MAX_LISTED` ranges of ranks and processes. The caller
+) -> Problem:
+    """Return a problem that lists at most `MAX_LISTED` ranges of ranks and processes. The caller
     adds its communicator.
     """
-    return Trouble(
+    return Problem(
         kind=kind,
         ranks=rank_ranges(ranks)[:MAX_LISTED],
         processes=[f"{process.host}:{process.pid}" for process in processes][:MAX_LISTED],
@@ -181,8 +181,8 @@ def _find_size_mismatches(communicators: Sequence[Communicator]) -> list[list[in
     ]
 
 
-def _size_mismatch_trouble(sides: Sequence[Communicator]) -> Trouble:
-    """Return the trouble for processes that passed different numbers of ranks with one commId.
+def _size_mismatch_problem(sides: Sequence[Communicator]) -> Problem:
+    """Return the problem for processes that passed different numbers of ranks with one commId.
     `sides` has a communicator for each number.
     """
     processes: list[Process] = []
@@ -197,13 +197,13 @@ def _size_mismatch_trouble(sides: Sequence[Communicator]) -> Trouble:
         "Start all processes with the same WORLD_SIZE (nodes × processes per node), and give each "
         "job its own port."
     )
-    return _make_trouble(
+    return _make_problem(
         "sizes-differ", ranks=[], processes=processes, description=text, advice=advice
     )
 
 
-def _duplicate_rank_trouble(communicator: Communicator) -> Trouble:
-    """Return the trouble for ranks that are claimed by several processes."""
+def _duplicate_rank_problem(communicator: Communicator) -> Problem:
+    """Return the problem for ranks that are claimed by several processes."""
     ranks = sorted(communicator.duplicate_claims)
     processes: list[Process] = []
     for rank in ranks:
@@ -224,14 +224,14 @@ def _duplicate_rank_trouble(communicator: Communicator) -> Trouble:
             "The job was launched twice, or was launched again with the same NCCL_COMM_ID before "
             "the first launch had ended. Stop one of the two."
         )
-    return _make_trouble("rank-twice", ranks, processes, text, advice)
+    return _make_problem("rank-twice", ranks, processes, text, advice)
 
 
 # -- late ranks
 
 
-def _late_rank_troubles(communicator: LogCommunicator) -> Iterator[Trouble]:
-    """Yield a trouble for each group of late ranks whose delay is a large share of the
+def _late_rank_problems(communicator: LogCommunicator) -> Iterator[Problem]:
+    """Yield a problem for each group of late ranks whose delay is a large share of the
     initialization.
     """
     longest_s = {phase.name: phase.max_s for phase in communicator.phases}
@@ -240,14 +240,14 @@ def _late_rank_troubles(communicator: LogCommunicator) -> Iterator[Trouble]:
         if group.late_s >= MIN_LATE_SHARE * total_s:
             # A cause is known only if NCCL's own GPU set-up took these ranks longer.
             advice = _LATE_START_ADVICE if group.cause is None else _SLOW_GPU_SETUP_ADVICE
-            yield Trouble(kind="late", ranks=group.ranks[:MAX_LISTED], what=group.text, next=advice)
+            yield Problem(kind="late", ranks=group.ranks[:MAX_LISTED], what=group.text, next=advice)
 
 
 # -- NCCL's warnings
 
 
-def _warning_troubles(warnings: Iterable[LoggedWarning]) -> Iterator[Trouble]:
-    """Yield a trouble for each warning of NCCL that names a cause or an unexpected client. Those
+def _warning_problems(warnings: Iterable[LoggedWarning]) -> Iterator[Problem]:
+    """Yield a problem for each warning of NCCL that names a cause or an unexpected client. Those
     that only report the failure of another rank are left out.
     """
     for warning in warnings:
@@ -255,17 +255,17 @@ def _warning_troubles(warnings: Iterable[LoggedWarning]) -> Iterator[Trouble]:
         process = f"{origin.host or 'pid'}:{origin.pid}"
         if meaning.relevance is Relevance.UNEXPECTED_CLIENT:
             text = f"Process {process}: {meaning.explanation}."
-            yield Trouble(kind="stranger", processes=[process], what=text, next=meaning.advice)
+            yield Problem(kind="stranger", processes=[process], what=text, next=meaning.advice)
         elif meaning.relevance is Relevance.CAUSE:
             text = f"process {process} logged: {explain_warning(warning.warn)}"
             text = join_sentences(text, AFTER_INIT if warning.after_init else None)
-            yield Trouble(kind="warning", processes=[process], what=text, next=meaning.advice)
+            yield Problem(kind="warning", processes=[process], what=text, next=meaning.advice)
 
 
 # -- hangs
 
 
-def _explain_hang(communicator: Communicator, stuck: StuckRanks) -> Trouble:
+def _explain_hang(communicator: Communicator, stuck: StuckRanks) -> Problem:
     """Explain why the `stuck` ranks of `communicator` did not complete their initialization, by the
     first that applies: a process failed, a process never joined, ranks are not in the logs, or all
     are there and stuck at one step.
@@ -278,8 +278,8 @@ def _explain_hang(communicator: Communicator, stuck: StuckRanks) -> Trouble:
     )
 
 
-def _explain_by_failure(communicator: Communicator, stuck: StuckRanks) -> Trouble | None:
-    """Return a trouble for the absent or stuck processes whose warnings name the cause of a
+def _explain_by_failure(communicator: Communicator, stuck: StuckRanks) -> Problem | None:
+    """Return a problem for the absent or stuck processes whose warnings name the cause of a
     failure, or None if there is none. If they name several causes, the first one counts.
     """
     present = communicator.processes_by_rank()
@@ -302,11 +302,11 @@ def _explain_by_failure(communicator: Communicator, stuck: StuckRanks) -> Troubl
     if waiting := [rank for rank in involved if involved[rank] not in others]:
         pronoun = "it" if len(warnings) == 1 else "them"
         text = join_sentences(text, f"{_format_ranks_wait(waiting)} for {pronoun}")
-    return _make_trouble("failed", failed, warnings, text, advice)
+    return _make_problem("failed", failed, warnings, text, advice)
 
 
-def _explain_by_absent_process(stuck: StuckRanks) -> Trouble | None:
-    """Return the trouble if processes that are in the logs never joined, else None."""
+def _explain_by_absent_process(stuck: StuckRanks) -> Problem | None:
+    """Return the problem if processes that are in the logs never joined, else None."""
     processes = stuck.absent.processes
     if not processes:
         return None
@@ -329,11 +329,11 @@ def _explain_by_absent_process(stuck: StuckRanks) -> Trouble | None:
         f"{format_processes(processes)} {absence}",
         f"{_format_ranks_wait([*stuck.ranks, *stuck.ahead])} for {pronoun}",
     )
-    return _make_trouble("hang", ranks, processes, text, advice)
+    return _make_problem("hang", ranks, processes, text, advice)
 
 
-def _explain_by_unseen_ranks(stuck: StuckRanks) -> Trouble | None:
-    """Return the trouble if ranks have no lines in the logs while no rank has left the bootstrap,
+def _explain_by_unseen_ranks(stuck: StuckRanks) -> Problem | None:
+    """Return the problem if ranks have no lines in the logs while no rank has left the bootstrap,
     else None.
     """
     if stuck.step is not InitProgress.BEGUN or not stuck.unseen:
@@ -347,11 +347,11 @@ def _explain_by_unseen_ranks(stuck: StuckRanks) -> Trouble | None:
         f"Also pass the log of {format_ranks(stuck.unseen)}. If there is none, the process never "
         "started, or died before it called NCCL. Its launcher's log should say why."
     )
-    return _make_trouble("hang", stuck.unseen, processes=[], description=text, advice=advice)
+    return _make_problem("hang", stuck.unseen, processes=[], description=text, advice=advice)
 
 
-def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Trouble:
-    """Return a trouble that only names the step at which the ranks are stuck. This is the fallback
+def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Problem:
+    """Return a problem that only names the step at which the ranks are stuck. This is the fallback
     if no process has failed or is missing.
     """
     ranks, members = stuck.ranks, communicator.members
@@ -376,7 +376,7 @@ def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Trouble:
         advice = f"Earlier lines are missing from the log, so first pass the complete log. {advice}"
     else:
         advice = f"{advice} {_TRUNCATED_LOG_HINT}"
-    return _make_trouble("hang", ranks, processes, text, advice)
+    return _make_problem("hang", ranks, processes, text, advice)
 
 
 def _advice_for_step(

@@ -70,10 +70,10 @@ class LateRank(msgspec.Struct, frozen=True, kw_only=True):
     """The evidence for the delay."""
 
 
-TroubleKind: TypeAlias = Literal[
+ProblemKind: TypeAlias = Literal[
     "failed", "rank-twice", "sizes-differ", "hang", "warning", "late", "stranger"
 ]
-"""The kinds of troubles, the worst first: failures, causes of hangs, hangs, and then what only
+"""The kinds of problems, the worst first: failures, causes of hangs, hangs, and then what only
 costs time or does no harm.
 """
 
@@ -95,10 +95,10 @@ class LateGroup(msgspec.Struct, frozen=True, kw_only=True):
     """The times in the logs that show the delay."""
 
 
-class Trouble(msgspec.Struct, frozen=True, kw_only=True):
+class Problem(msgspec.Struct, frozen=True, kw_only=True):
     """A problem that the logs show in the initialization of a job."""
 
-    kind: TroubleKind
+    kind: ProblemKind
     """The type of problem. `rank-twice` means that several processes claim the same rank.
     `sizes-differ` means that processes disagree on the number of ranks. `stranger` means that an
     unexpected client connected to one of NCCL's sockets.

@@ -26,8 +26,8 @@ from emucoll.harness.spec.user_text import quoted
 EMUCOLL, TORCH = "emucoll", "torch"
 _FOLDER_PLACEHOLDER = "{folder}"
 _BLAMED_BY_TORCH = re.compile(r"(?:missing ranks: \{|Culprit rank )(?P<ranks>\d+(?:, \d+)*)")
-_DOUBTED_BY_TORCH = re.compile(r"missed FR dumps from ranks \(\{(?P<ranks>[\d, ]+)")
-_RANKS = re.compile(r"(?P<first>\d{1,6})(?:-(?P<last>\d{1,6}))?(?P<doubt>\?)?", re.ASCII)
+_MISSING_DUMPS = re.compile(r"missed FR dumps from ranks \(\{(?P<ranks>[\d, ]+)")
+_RANKS = re.compile(r"(?P<first>\d{1,6})(?:-(?P<last>\d{1,6}))?(?P<uncertain>\?)?", re.ASCII)
 
 
 class Detection(NamedTuple):
@@ -101,7 +101,7 @@ def _run_torch_analyzer(folder: Path) -> Detection:
     finally:
         logger.removeFilter(capture)
     certain = _logged_ranks(records, _BLAMED_BY_TORCH)
-    named = certain | _logged_ranks(records, _DOUBTED_BY_TORCH)
+    named = certain | _logged_ranks(records, _MISSING_DUMPS)
     return Detection(hangs=bool(named), named=named, certain=certain)
 
 
@@ -149,5 +149,5 @@ def _parse_ranks(line: str) -> Detection:
             )
         ranks = range(int(match["first"]), int(match["last"] or match["first"]) + 1)
         named.update(ranks)
-        certain.update(() if match["doubt"] else ranks)
+        certain.update(() if match["uncertain"] else ranks)
     return Detection(hangs=bool(named), named=named, certain=certain)

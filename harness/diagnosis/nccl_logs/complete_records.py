@@ -24,7 +24,7 @@ from emucoll.harness.diagnosis.nccl_logs.records import (
 )
 from emucoll.harness.diagnosis.nccl_logs.threads import ThreadResolver, Writer
 
-WEIGHT_SURE, WEIGHT_DOUBTFUL, WEIGHT_JOINED = 4, 2, 1
+WEIGHT_SURE, WEIGHT_UNCERTAIN, WEIGHT_JOINED = 4, 2, 1
 """How much the commId in an Init line counts: in a line that is surely complete, in one that may
 consist of two halves, and in one that was joined from two pieces.
 """
@@ -121,7 +121,7 @@ class _CommIds:
         self, records: Iterable[Record | None], threads: ThreadResolver, unsure: UnsureWeights
     ) -> None:
         """Count the votes of all complete Init lines for their commIds. `unsure` has lower weights
-        for doubtful lines, by their position in `records`.
+        for uncertain lines, by their position in `records`.
         """
         self._votes: dict[_ThreadCommKey, Counter[str | None]] = defaultdict(Counter)
         """How much the lines of a thread count for each commId. None stands for a split
@@ -146,7 +146,7 @@ class _CommIds:
                 self._ids_by_size[record.nranks].add(comm_id)
 
     def infer_comm_id(self, line: InitLine) -> str | None:
-        """Return the commId of a torn or doubtful Init line, by a vote among the lines of its
+        """Return the commId of a torn or uncertain Init line, by a vote among the lines of its
         thread. Return None if the vote is not conclusive.
         """
         thread_comm = (line.origin, line.comm)
@@ -162,7 +162,7 @@ class _CommIds:
         if weight <= WEIGHT_JOINED or is_tie:
             return None  # one line that was joined from two pieces is too little evidence
         # A split communicator has no commId, so there is nothing to confirm.
-        if comm_id is None or weight > WEIGHT_DOUBTFUL:
+        if comm_id is None or weight > WEIGHT_UNCERTAIN:
             return comm_id
         # Weak evidence counts if no other thread claims the rank, and others use the same commId.
         is_only_claimant = self._claimants[comm_id, line.rank] == {thread_comm}

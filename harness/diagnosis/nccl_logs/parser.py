@@ -12,8 +12,8 @@ from typing import Literal
 from msgspec.structs import replace
 
 from emucoll.harness.diagnosis.nccl_logs.complete_records import (
-    WEIGHT_DOUBTFUL,
     WEIGHT_JOINED,
+    WEIGHT_UNCERTAIN,
     resolve_records,
 )
 from emucoll.harness.diagnosis.nccl_logs.messages import (
@@ -193,7 +193,7 @@ class LogReader:
                 return
         # "CCL" matches both NCCL and AMD's RCCL.
         may_be_nccl = "CCL" in line or "- Init " in line or "[FATAL ERROR]" in line
-        if not (may_be_nccl or self._torn_lines.waiting_heads or self._torn_lines.doubtful_lines):
+        if not (may_be_nccl or self._torn_lines.waiting_heads or self._torn_lines.uncertain_lines):
             return  # no torn line waits for its end, so this line is of no use
         if not line.isascii():
             line = line.translate(_COPY_PASTE_FIXES)
@@ -232,7 +232,7 @@ class LogReader:
         else:
             return self._writer_by_prefix.get(prefix)
         # Text in front of the host may be a torn line's tail, or come with a note of Ray.
-        has_torn_heads = self._torn_lines.waiting_heads or self._torn_lines.doubtful_lines
+        has_torn_heads = self._torn_lines.waiting_heads or self._torn_lines.uncertain_lines
         return None if has_torn_heads or "[repeated " in line else writer
 
     def _read_with_header(self, header: Header) -> None:
@@ -360,14 +360,14 @@ class LogReader:
 
     def _add_init_line(self, writer: Writer, line: InitLine) -> None:
         """Add a complete Init START or COMPLETE. Shortly after a torn Init line its commId is
-        doubtful, since it may be the end of that line.
+        uncertain, since it may be the end of that line.
         """
         self._count_line(line)
         nearby_heads = self._torn_lines.heads_near(self._line_number)
         # Torn timings lines do not matter here, since they have no commId.
         sure = all(head.text.startswith(TIMINGS_PREFIXES) for head in nearby_heads)
         if not sure:
-            self._unsure_comm_id_weights[len(self._records)] = WEIGHT_DOUBTFUL
+            self._unsure_comm_id_weights[len(self._records)] = WEIGHT_UNCERTAIN
         if line.stage == "START":
             writer.step = None  # a new initialization has not begun to connect
             # An earlier communicator may have had the same address.
@@ -400,20 +400,20 @@ class LogReader:
         trimmed = replace(timings, total=total, parts={}, intact=False)
         # Even without numbers, Init timings show that the rank has finished.
         is_useful = keeps_total or isinstance(timings, InitTimings)
-        self._keep_torn(writer, text, trimmed if is_useful else None, doubtful=True)
+        self._keep_torn(writer, text, trimmed if is_useful else None, uncertain=True)
 
     def _keep_torn(
-        self, writer: Writer, text: str, partial: InitRecord | None, *, doubtful: bool = False
+        self, writer: Writer, text: str, partial: InitRecord | None, *, uncertain: bool = False
     ) -> None:
         """Add the `partial` record of a torn line, which is replaced if the line's end is found. A
-        `doubtful` line looks complete, but may end with the tail of another one.
+        `uncertain` line looks complete, but may end with the tail of another one.
         """
         self._has_torn_lines = True
         if isinstance(partial, InitLine):
             writer.record_claim(partial, sure=False)
         head = Head(writer.origin, text, self._line_number, len(self._records), partial)
         self._records.append(partial)
-        self._torn_lines.add(head, doubtful)
+        self._torn_lines.add(head, uncertain)
 
     def _join_tail(self, text: str) -> None:
         """If `text` is the end (tail) of an earlier torn line (head), replace the partial record of

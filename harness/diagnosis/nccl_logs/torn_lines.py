@@ -85,16 +85,16 @@ class TornLines:
 
     waiting_heads: list[Head] = field(default_factory=list)
     """Heads that wait for their tails."""
-    doubtful_lines: list[Head] = field(default_factory=list)
+    uncertain_lines: list[Head] = field(default_factory=list)
     """Lines that look complete, but may be a head with another line's tail."""
     can_join: bool = True
     """False once heads were dropped; tails are then no longer joined."""
 
-    def add(self, head: Head, doubtful: bool = False) -> None:
+    def add(self, head: Head, uncertain: bool = False) -> None:
         """Keep the beginning of a torn line (`head`) until its end (tail) is found. With
-        `doubtful`, it is a line that looks complete, but may end with the tail of another one.
+        `uncertain`, it is a line that looks complete, but may end with the tail of another one.
         """
-        heads = self.doubtful_lines if doubtful else self.waiting_heads
+        heads = self.uncertain_lines if uncertain else self.waiting_heads
         heads.append(head)
         if len(heads) > MAX_HEADS:
             # A tail may belong to the head that is dropped here, so joining is no longer safe.
@@ -126,14 +126,14 @@ class TornLines:
         waiting for it. Return it with the record of the joined line, or None if there is no such
         head or more than one.
         """
-        if not self.can_join or not (self.waiting_heads or self.doubtful_lines):
+        if not self.can_join or not (self.waiting_heads or self.uncertain_lines):
             return None
         if (match := _TAIL.match(tail)) is None:
             return None
         tail = match[0]
         # Each head comes with the earliest position at which it may have been cut.
         heads = [(head, _certain_length(head.text)) for head in self.waiting_heads]
-        heads += [(head, 0) for head in self.doubtful_lines]
+        heads += [(head, 0) for head in self.uncertain_lines]
         fitting = [
             (head, record)
             for head, min_length in heads
@@ -143,12 +143,12 @@ class TornLines:
         if len(fitting) != 1 or not is_consistent(fitting[0][1], JOINED_ROUNDING_S):
             return None
         head, record = fitting[0]
-        if "(" in tail and any(head is other for other in self.doubtful_lines):
-            # The tail has the whole list of parts, and a doubtful head has no number that could
+        if "(" in tail and any(head is other for other in self.uncertain_lines):
+            # The tail has the whole list of parts, and an uncertain head has no number that could
             # contradict a wrong tail.
             return None
         self.waiting_heads = [other for other in self.waiting_heads if other is not head]
-        self.doubtful_lines = [other for other in self.doubtful_lines if other is not head]
+        self.uncertain_lines = [other for other in self.uncertain_lines if other is not head]
         return head, record
 
 

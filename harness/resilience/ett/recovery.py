@@ -50,7 +50,7 @@ class _Parts(msgspec.Struct):
     degraded: float
 
 
-class _Job(msgspec.Struct):
+class _StoredResult(msgspec.Struct):
     """The parts of the job's result that are needed here."""
 
     spec: _Spec
@@ -77,7 +77,7 @@ def read_recovery(directory: str) -> MeasuredJob:
     if schema != SCHEMA:
         raise UsageError(f"--recovery {directory}: this is a result of {schema}, not of {SCHEMA}")
     try:
-        job = msgspec.json.decode(data, type=_Job)
+        job = msgspec.json.decode(data, type=_StoredResult)
     except msgspec.DecodeError as error:
         raise UsageError(
             f"--recovery {directory}: that job never started, or its result is damaged ({error})"
@@ -109,7 +109,7 @@ def read_recovery(directory: str) -> MeasuredJob:
     return MeasuredJob(recovery, failures=len(costs), warnings=_collect_warnings(job, directory))
 
 
-def _collect_warnings(job: _Job, directory: str) -> list[RunWarning]:
+def _collect_warnings(job: _StoredResult, directory: str) -> list[RunWarning]:
     """Return the reasons to doubt what the job in `directory` has measured."""
     texts = {
         warning.code: f"has a warning. {as_sentence(warning.text)}"

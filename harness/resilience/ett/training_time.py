@@ -99,7 +99,7 @@ class Case:
     n: int
     """The number of GPUs."""
     plan: str | None
-    job: model.Job
+    job: model.TrainingJob
     isolation: Isolation | None
     interval_s: float | None
     """Seconds of work between two checkpoint writes; None to use the best interval."""
@@ -228,7 +228,7 @@ def build_case(inputs: Inputs, n: int, plan: str | None, replicas: int | None) -
         if replicas is not None:
             # After an isolated failure, only the ranks of one replica initialize again.
             replica_init_s = projected_s(replica_spec(whole_job, replicas))
-    job = model.Job(
+    job = model.TrainingJob(
         mtbf_s=mtbf_s(nodes_of(n, inputs.gpus_per_node), inputs.per_1000_node_days),
         write_s=inputs.write_s,
         detection_s=inputs.detection_s,
@@ -431,7 +431,7 @@ def _run_monte_carlo(
     )
 
 
-def _checkpoint_periods(job: model.Job) -> CheckpointPeriods:
+def _checkpoint_periods(job: model.TrainingJob) -> CheckpointPeriods:
     """Return the best checkpoint periods (work and write together) by different authors' formulas.
     A job that never fails has none.
     """

@@ -34,7 +34,7 @@ from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.run import INT_MAX
 from emucoll.training.isolation import isolated_effective
-from emucoll.training.model import Job
+from emucoll.training.model import TrainingJob
 from emucoll.training.rates import DAY_S, mtbf_s, nodes_of
 from emucoll.training.recovery import FailureCost, Recovery
 
@@ -158,7 +158,9 @@ def _build_row(spec: FtSpec, result: FtResult, costs: CostAssumptions, thrown_ou
     # Extrapolate to a job of weeks, in which each failure costs what one cost in the simulation.
     training_gpus = costs.gpus or spec.replicas * spec.ranks_per_replica
     nodes = nodes_of(training_gpus, costs.gpus_per_node)
-    job = Job(mtbf_s=mtbf_s(nodes, costs.failures_per_1000_node_days), restart_s=recovery.restart_s)
+    job = TrainingJob(
+        mtbf_s=mtbf_s(nodes, costs.failures_per_1000_node_days), restart_s=recovery.restart_s
+    )
     # The job has no write time, so with an interval of 0 checkpoints cost nothing and lose no work.
     ett = isolated_effective(job, recovery.isolation, interval_s=0.0)
     gpus_with_spares = training_gpus * (spec.replicas + spec.spares) / spec.replicas

@@ -3,7 +3,13 @@
 import pickle
 from functools import lru_cache
 
-from emucoll.harness.runtime.artifacts.snapshot import EPOCH_S, Call, Group, JobSnapshot, Process
+from emucoll.harness.runtime.artifacts.snapshot import (
+    EPOCH_S,
+    Group,
+    JobSnapshot,
+    Process,
+    SnapshotCall,
+)
 
 DUMP_PREFIX = "comm_lib_trace_rank_"
 MAX_LISTED_RANKS = 4096
@@ -45,7 +51,7 @@ def render_dump(process: Process, snapshot: JobSnapshot) -> bytes:
     return pickle.dumps(content, protocol=2)
 
 
-def _dump_entry(call: Call, record_id: int, pg_id: int) -> dict[str, object]:
+def _dump_entry(call: SnapshotCall, record_id: int, pg_id: int) -> dict[str, object]:
     """Return the flight recorder's entry for one call, with PyTorch's keys."""
     group_size, completed_s = len(call.group.members), call.completed_s
     # All other collectives have as many elements in their output as in their input.

@@ -10,7 +10,13 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
-from emucoll.harness.runtime.artifacts.snapshot import Call, Group, Init, InitStage, JobSnapshot
+from emucoll.harness.runtime.artifacts.snapshot import (
+    Group,
+    Init,
+    InitStage,
+    JobSnapshot,
+    SnapshotCall,
+)
 
 INIT, STORE_BARRIER = "init", "store-barrier"
 _COMPUTE_S, _JITTER_S, _RING_S, _CONNECT_S, _COLLECTIVE_S = 0.05, 0.01, 0.02, 1.5, 0.01
@@ -151,7 +157,7 @@ class ScriptedJob:
                 continue
             fault, process = faults.get(rank), self._processes[rank]
             completes = not is_blocked and fault != "never-returned"
-            call = Call(
+            call = SnapshotCall(
                 group=group,
                 number=self._next_sequence_number[group],
                 operation="broadcast" if fault == "other-collective" else step.operation,
@@ -172,7 +178,7 @@ class ScriptedJob:
         self._next_sequence_number[group] += 1
 
 
-def _watchdog_message(call: Call) -> str:
+def _watchdog_message(call: SnapshotCall) -> str:
     """Return the error that PyTorch's NCCL watchdog prints when `call` times out. It spells
     `all_reduce` as `ALLREDUCE`.
     """

@@ -46,7 +46,7 @@ class Init(NamedTuple):
     """By the names of NCCL's timers, `total` among them. Empty if times are not known."""
 
 
-class Call(NamedTuple):
+class SnapshotCall(NamedTuple):
     """One rank's part in a collective."""
 
     group: Group
@@ -65,7 +65,7 @@ class Process:
     rank: int
     state: Literal["alive", "dead", "never-started"] = "alive"
     inits: list[Init] = field(default_factory=list)
-    calls: list[Call] = field(default_factory=list)
+    calls: list[SnapshotCall] = field(default_factory=list)
     warning: str | None = None
     """NCCL's last WARN."""
     error: str | None = None

@@ -1,4 +1,4 @@
-"""Turns the trouble that ended a run into an error that says what happened, the evidence, the
+"""Turns the failure that ended a run into an error that says what happened, the evidence, the
 cause, and what to do next.
 
 This module works on what processes reported, and is pure.
@@ -103,8 +103,8 @@ _FAILURE_KINDS = {
 
 
 def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
-    """Return the error of a run that had trouble, and its exit code."""
-    error, exit_code = _explain_trouble(spec, outcome)
+    """Return the error of a failed run, and its exit code."""
+    error, exit_code = _explain_failure(spec, outcome)
     if outcome.recovery is not None:
         error, exit_code = blame_faults(error, exit_code, outcome.recovery)
     if spec.inject:  # the fault is a likelier cause
@@ -112,13 +112,13 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
     return blame_shared_globals(error, exit_code, outcome.shared_globals)
 
 
-def _explain_trouble(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
-    assert outcome.trouble is not None
+def _explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
+    assert outcome.failure is not None
     if outcome.recovery is not None:
         # A program is meant to survive these faults, so they are no excuse for its failure.
         others = tuple(fault for fault in spec.inject if not isinstance(fault, STOPPING_FAULTS))
         spec = replace(spec, inject=others)
-    match outcome.trouble:
+    match outcome.failure:
         case Interruption():
             what = f"interrupted while {describe_activity(outcome)}"
             evidence, remedy = describe_progress(spec, outcome), "Run the command again."
@@ -154,7 +154,7 @@ def _explain_trouble(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
             code = ErrorCode.HARNESS_FAILED
             return _explain_reported_problem(outcome, code, what, cause, remedy), HARNESS
         case _:
-            assert_never(outcome.trouble)
+            assert_never(outcome.failure)
 
 
 def _explain_reported_problem(
@@ -260,7 +260,7 @@ def _cause_and_remedy_of_loss(spec: Spec, lost: ProcessLoss) -> tuple[str | None
 def _explain_failed_rank(spec: Spec, failure: RankFailure) -> RunError:
     """Return the error for a rank whose code raised an exception."""
     failed = failure.report
-    # Trouble with a connection may come from an injected fault. A slow host or link can explain
+    # A failed connection may come from an injected fault. A slow host or link can explain
     # only a timeout.
     if failed.kind in ("closed", "network", "silent"):
         waits, timed_out = [(failed.rank, failed.peer)], failed.kind == "silent"

@@ -64,8 +64,8 @@ class Hang:
         rank holds the others up, and which injected faults explain that.
         """
         self.spec, self.outcome = spec, outcome
-        if isinstance(outcome.trouble, Standstill):  # in virtual time: more time would not help
-            self.is_standstill, self.ended_s = True, outcome.trouble.at_s
+        if isinstance(outcome.failure, Standstill):  # in virtual time: more time would not help
+            self.is_standstill, self.ended_s = True, outcome.failure.at_s
             reason = f"the run got stuck at {self.ended_s:g} s of virtual time"
             self.deadline_hint = ""
         else:

@@ -30,7 +30,7 @@ from emucoll.harness.runtime.library.environment import (
     refuse_missing_store,
 )
 from emucoll.harness.runtime.library.limits import require_room
-from emucoll.harness.runtime.library.observation import Observation, Trouble
+from emucoll.harness.runtime.library.observation import Failure, Observation
 from emucoll.harness.runtime.library.result import build_result, save_result
 from emucoll.harness.runtime.library.run import explain_missing_stacks
 from emucoll.harness.runtime.library.symbols import library_name
@@ -149,4 +149,4 @@ class _SpreadRun:
         while (loss := site.loss) is None:
             self._progress.step(*controller.status, None)
             await asyncio.sleep(_WATCH_INTERVAL_S)
-        controller.on_trouble(Trouble(kind="host-lost", process=loss.host, detail=loss.why))
+        controller.on_failure(Failure(kind="host-lost", process=loss.host, detail=loss.why))

@@ -261,7 +261,7 @@ class _MultiHostRun:
         outcome = self._outcome = await tcp_run.run_ranks(
             distribution.placement, servers.facts.machine, site
         )
-        if isinstance(outcome.trouble, Interruption):
+        if isinstance(outcome.failure, Interruption):
             return
 
         with suppress(HarnessError):  # a lost host, which is reported below
@@ -273,12 +273,12 @@ class _MultiHostRun:
                 exceeded, before.listen_overflows, after.listen_overflows
             )
             # A hang or a failed rank may be due to a network that has broken during the run.
-            if isinstance(outcome.trouble, DeadlineMissed | RankFailure):
+            if isinstance(outcome.failure, DeadlineMissed | RankFailure):
                 self._unreachable = await _find_unreachable_host(site, distribution.facts)
         # Ranks often fail on a lost host before its heartbeats are missed. The host is the cause.
         if site.loss is not None:
-            outcome.trouble, self._unreachable = site.loss, None
-        if outcome.trouble is None:
+            outcome.failure, self._unreachable = site.loss, None
+        if outcome.failure is None:
             offsets = {name: self._offsets[host] for name, (host, _) in site.places.items()}
             clocks.align(outcome, offsets)
 

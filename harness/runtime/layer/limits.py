@@ -41,7 +41,7 @@ def explain_limit(lines: Iterable[str], confinement: Confinement, has_failed: bo
     """
     for line in lines:
         error = _ANY_LIMIT.findall(line)[0]
-        doubt = f'The error "{error}" may come from the overlay that guards your files.'
+        possible_cause = f'The error "{error}" may come from the overlay that guards your files.'
         if error in (_READ_ONLY, _FOREIGN):
             # A message may begin with its program's path, and names a source before its target.
             paths = _PATH.findall(re.sub(r"^\S+: ", "", line)) or ["."]
@@ -49,9 +49,10 @@ def explain_limit(lines: Iterable[str], confinement: Confinement, has_failed: bo
                 continue  # a real job cannot write there either
             if sentence := explain_read_only(paths[::-1], confinement):
                 return f"A write was refused. {sentence}"
-            return f"A write in {nearest_folder(paths[-1])} was refused. {doubt} {_LIMITS[error]}"
+            folder = nearest_folder(paths[-1])
+            return f"A write in {folder} was refused. {possible_cause} {_LIMITS[error]}"
         if has_failed:
-            return f"{doubt} {_LIMITS[error]}"
+            return f"{possible_cause} {_LIMITS[error]}"
     return None
 
 

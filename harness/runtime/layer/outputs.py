@@ -219,7 +219,7 @@ class Sorter:
                 return False
         elif folder in rotated or real.holds_checkpoint(folder):
             return True
-        return self._has_read_alike(change) or self._has_twin(change, files)
+        return self._has_read_alike(change) or self._has_copy(change, files)
 
     def _would_be_preferred(self, change: Change, is_sought: bool) -> bool:
         """Return whether a script that has loaded a real checkpoint had looked here for a better
@@ -244,7 +244,7 @@ class Sorter:
                     return True
         return False
 
-    def _has_twin(self, change: Change, files: list[str]) -> bool:
+    def _has_copy(self, change: Change, files: list[str]) -> bool:
         """Return whether a folder beside a new one has the same files of a checkpoint, as
         `runs/calm-owl/last.ckpt` has beside `runs/brave-fox/last.ckpt`.
         """

@@ -12,12 +12,12 @@ from emucoll.harness.runtime.library import logs
 from emucoll.harness.runtime.library.events import rank_name
 from emucoll.harness.runtime.library.layout import lay_out
 from emucoll.harness.runtime.library.logs import NO_RANK, TreeNode
-from emucoll.harness.runtime.library.observation import Observation, Trouble
+from emucoll.harness.runtime.library.observation import Failure, Observation
 from emucoll.harness.spec.library import kinds_to_make
 from emucoll.harness.spec.run import Spec
 
 SYMPTOMS = ("error", "exit", "deadline", "idle", "not-impersonated")
-"""The kinds of trouble that a wrong conclusion may lead to later, and that say less than it."""
+"""The kinds of failure that a wrong conclusion may lead to later, and that say less than it."""
 
 
 class _HostLinks(NamedTuple):
@@ -31,11 +31,11 @@ class _HostLinks(NamedTuple):
 
 
 def verify(spec: Spec, seen: Observation) -> None:
-    """Make the first wrong conclusion of a rank the trouble of the run."""
-    if seen.trouble is not None and seen.trouble.kind not in SYMPTOMS:
+    """Make the first wrong conclusion of a rank the failure of the run."""
+    if seen.failure is not None and seen.failure.kind not in SYMPTOMS:
         return
     for rank, problem in (*_wrong_places(spec, seen), *_wrong_links(spec, seen)):
-        seen.trouble = Trouble(kind="wrong-result", process=rank_name(rank), detail=problem)
+        seen.failure = Failure(kind="wrong-result", process=rank_name(rank), detail=problem)
         return
 
 
@@ -108,7 +108,7 @@ def _link_problems(
             yield f"its child, rank {child}, has the parent {tree[child].parent}"
 
 
-def find_other_tree(spec: Spec, seen: Observation) -> Trouble | None:
+def find_other_tree(spec: Spec, seen: Observation) -> Failure | None:
     """Return how the real rank's links to other hosts differ from NCCL's two binary trees.
 
     An impersonated rank cannot confirm a link, so they are compared with the known algorithm. A
@@ -132,7 +132,7 @@ def find_other_tree(spec: Spec, seen: Observation) -> Trouble | None:
             f"in the tree of channel {channel}, its host {own_host} has {found} among the hosts, "
             f"instead of {expected[0]}, or {expected[1]}"
         )
-        return Trouble(kind="wrong-result", process=rank_name(measured), detail=detail)
+        return Failure(kind="wrong-result", process=rank_name(measured), detail=detail)
     return None
 
 

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, TypeVar
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.runtime.library import events
 from emucoll.harness.runtime.library.communicators import interleaving_key, verify
-from emucoll.harness.runtime.library.events import ROOT, Call, rank_name
+from emucoll.harness.runtime.library.events import ROOT, LibraryCall, rank_name
 from emucoll.harness.runtime.library.idleness import wait_until_idle
 from emucoll.harness.runtime.library.layout import lay_out
-from emucoll.harness.runtime.library.observation import Observation, Stage, Trouble
+from emucoll.harness.runtime.library.observation import Failure, Observation, Stage
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.library import kinds_to_make
 from emucoll.harness.spec.run import Spec
@@ -40,18 +40,18 @@ _BLAME_ORDER = (
     "deadline",
     "idle",
 )
-"""Of troubles that come together, the earlier kind is more likely the cause."""
+"""Of failures that come together, the earlier kind is more likely the cause."""
 _NO_COLOR = -1
 """NCCL_SPLIT_NOCOLOR, for a rank that is in no group."""
 _Answer = TypeVar("_Answer", bound=events.Event)
 
 
 class _Stopped(Exception):
-    """Some trouble has been reported."""
+    """Some failure has been reported."""
 
 
 class LibraryController:
-    """One run. Events are passed to `on_event`, and other trouble to `on_trouble`."""
+    """One run. Events are passed to `on_event`, and other failures to `on_failure`."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class LibraryController:
         self._spec, self._request, self.layout = spec, request, lay_out(spec)
         self._processes = self.layout.processes
         self._seen = Observation()
-        self._troubles: list[Trouble] = []
+        self._failures: list[Failure] = []
         self._dialing: set[str] = set()
         """The ranks that have tried to connect to an impersonated one."""
         self._has_news = asyncio.Event()
@@ -78,7 +78,7 @@ class LibraryController:
     @property
     def status(self) -> tuple[str, float, str]:
         """What the processes do, the share of them that is done, and a detail."""
-        if self._seen.trouble is not None:
+        if self._seen.failure is not None:
             return "collecting the logs", 0.0, ""
         if self.impersonator is not None and (begun := len(self.impersonator.allgathers)):
             is_between = self.impersonator.is_verified.is_set()
@@ -98,33 +98,33 @@ class LibraryController:
             case events.Timers():
                 self._seen.timers.setdefault(name, event)
             case events.LoadFailed():
-                self.on_trouble(Trouble(kind="not-loaded", process=name, detail=event.reason))
+                self.on_failure(Failure(kind="not-loaded", process=name, detail=event.reason))
             case events.MissingFunction():
-                trouble = Trouble(kind="missing-function", process=name, detail=event.function)
-                self.on_trouble(trouble)
+                failure = Failure(kind="missing-function", process=name, detail=event.function)
+                self.on_failure(failure)
             case events.Returned() if event.result:
-                self.on_trouble(Trouble(kind="error", process=name, code=event.result))
+                self.on_failure(Failure(kind="error", process=name, code=event.result))
             case events.Exited():
-                self.on_trouble(Trouble(kind="exit", process=name, code=event.code))
+                self.on_failure(Failure(kind="exit", process=name, code=event.code))
             case events.DialedImpersonated() if name not in self._dialing:
                 self._dialing.add(name)
                 detail = (
                     "the library connects to ranks on other hosts, but emucoll impersonates those "
                     "only in the ring"
                 )
-                self.on_trouble(Trouble(kind="not-impersonated", process=name, detail=detail))
+                self.on_failure(Failure(kind="not-impersonated", process=name, detail=detail))
             case _ if name in self._awaited and isinstance(event, self._awaited_type):
                 self._awaited.remove(name)
                 self._answers[name] = event
                 self._has_news.set()
 
-    def on_trouble(self, trouble: Trouble) -> None:
-        """End the run because of `trouble`."""
-        self._troubles.append(trouble)
+    def on_failure(self, failure: Failure) -> None:
+        """End the run because of `failure`."""
+        self._failures.append(failure)
         self._has_news.set()
 
     async def run(self, on_loaded: Callable[[dict[str, int]], Awaitable[None]]) -> Observation:
-        """Run to the end or to the first trouble. `on_loaded` gets the process ids once the library
+        """Run to the end or to the first failure. `on_loaded` gets the process ids once the library
         is loaded, and no rank calls it before that has returned.
         """
         seen, began = self._seen, time.monotonic()
@@ -138,24 +138,24 @@ class LibraryController:
                 if self._spec.exercise:
                     await self._exercise()
         except TimeoutError:
-            self.on_trouble(Trouble(kind="deadline"))
+            self.on_failure(Failure(kind="deadline"))
         except _Stopped:
             await self._wait_for_host(time.monotonic() - began)
             await asyncio.sleep(_GRACE_S)
         if self.impersonator is not None:
             seen.irregular_fields = set(self.impersonator.irregular_fields)
             seen.is_gathering = not self.impersonator.is_verified.is_set()
-        if self._troubles:
-            seen.trouble = min(self._troubles, key=lambda trouble: _BLAME_ORDER.index(trouble.kind))
+        if self._failures:
+            seen.failure = min(self._failures, key=lambda failure: _BLAME_ORDER.index(failure.kind))
             if self.impersonator is not None:
                 seen.streamed = list(self.impersonator.allgathers)
                 seen.has_gathered = len(seen.streamed) + self.impersonator.is_verified.is_set() > 1
             seen.unfinished = [name for name in self._processes if name in self._awaited]
-            if seen.trouble.kind in ("deadline", "idle", "interrupted"):
+            if seen.failure.kind in ("deadline", "idle", "interrupted"):
                 asking = dict.fromkeys(seen.unfinished, events.AskState())
                 seen.states = await self._ask_those_left(asking, events.State, _STATE_TIMEOUT_S)
         reading = dict.fromkeys(self._processes, events.ReadLog())
-        if seen.trouble is None or seen.trouble.kind != "host-lost":
+        if seen.failure is None or seen.failure.kind != "host-lost":
             logs = await self._ask_those_left(reading, events.Log, _LOG_TIMEOUT_S)
             seen.logs = {name: log.text for name, log in logs.items()}
         verify(self._spec, seen)
@@ -168,7 +168,7 @@ class LibraryController:
         host = set(map(rank_name, self.layout.in_whole_job))
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while len(self._troubles) == len(self._dialing) and not host <= self._dialing:
+                while len(self._failures) == len(self._dialing) and not host <= self._dialing:
                     self._has_news.clear()
                     await self._has_news.wait()
 
@@ -231,16 +231,16 @@ class LibraryController:
         for doing, lines in steps.items():
             self._seen.doing = doing
             calls = zip(map(rank_name, ranks), lines, strict=True)
-            await self._ask({name: Call(line=line) for name, line in calls}, events.Returned)
+            await self._ask({name: LibraryCall(line=line) for name, line in calls}, events.Returned)
 
     async def _new_unique_id(self) -> str:
         self._seen.doing = "ncclGetUniqueId"
-        return (await self._ask({ROOT: Call(line="id")}, events.Returned))[ROOT].unique_id
+        return (await self._ask({ROOT: LibraryCall(line="id")}, events.Returned))[ROOT].unique_id
 
     async def _run_stage(self, doing: str, calls: Iterable[tuple[int, str]]) -> None:
         """Have ranks make their calls at the same time, and record the stage."""
         self._seen.doing = doing
-        requests = {rank_name(rank): Call(line=line) for rank, line in calls}
+        requests = {rank_name(rank): LibraryCall(line=line) for rank, line in calls}
         began = time.monotonic()
         watching = asyncio.create_task(self._report_idleness())
         try:
@@ -259,39 +259,41 @@ class LibraryController:
             # An impersonator works in this process. Watching hundreds of ranks is no such work.
             own = [] if self.impersonator is None else [os.getpid()]
             await wait_until_idle([*own, *self._seen.pids.values()])
-            self.on_trouble(Trouble(kind="idle"))
+            self.on_failure(Failure(kind="idle"))
 
     async def _wait_for_verification(self) -> None:
         """Wait until the impersonator has compared all that the measured rank has passed on."""
         if self.impersonator is None:
             return
         give_up_at = time.monotonic() + _VERIFY_TIMEOUT_S
-        while not (self._troubles or self.impersonator.is_verified.is_set()):
+        while not (self._failures or self.impersonator.is_verified.is_set()):
             if time.monotonic() > give_up_at:
                 name = rank_name(self.layout.measured[0])
                 detail = "it returned without forwarding all records of its last AllGather"
-                self.on_trouble(Trouble(kind="wrong-data", process=name, detail=detail))
+                self.on_failure(Failure(kind="wrong-data", process=name, detail=detail))
             await asyncio.sleep(0.01)
 
     async def _ask_usage(self) -> dict[str, events.Usage]:
-        return await self._ask(dict.fromkeys(self._processes, Call(line="usage")), events.Usage)
+        return await self._ask(
+            dict.fromkeys(self._processes, LibraryCall(line="usage")), events.Usage
+        )
 
     async def _ask(
         self,
         requests: Mapping[str, events.Request],
         answer_type: type[_Answer],
-        despite_trouble: bool = False,
+        despite_failure: bool = False,
     ) -> dict[str, _Answer]:
         """Send the requests, and return each process's answer. Raises _Stopped."""
         self._answers, self._awaited, self._awaited_type = {}, set(requests), answer_type
-        if self._troubles and not despite_trouble:
+        if self._failures and not despite_failure:
             raise _Stopped
         for name, request in requests.items():
             self._request(name, request)
-        while self._awaited and (despite_trouble or not self._troubles):
+        while self._awaited and (despite_failure or not self._failures):
             self._has_news.clear()
             await self._has_news.wait()
-        if self._troubles and not despite_trouble:
+        if self._failures and not despite_failure:
             raise _Stopped
         return self._answers_of(answer_type)
 
@@ -301,7 +303,7 @@ class LibraryController:
         """Send the requests, and return the answers that come in time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await self._ask(requests, answer_type, despite_trouble=True)
+                await self._ask(requests, answer_type, despite_failure=True)
         return self._answers_of(answer_type)
 
     def _answers_of(self, answer_type: type[_Answer]) -> dict[str, _Answer]:

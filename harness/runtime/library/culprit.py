@@ -39,15 +39,15 @@ class Finding(NamedTuple):
 
 def may_be_impersonation(spec: Spec, seen: Observation) -> bool:
     """Return whether the run has failed in a way that the impersonation may have caused."""
-    if spec.real != "one" or (trouble := seen.trouble) is None:
+    if spec.real != "one" or (failure := seen.failure) is None:
         return False
-    if trouble.kind == "wrong-data":
+    if failure.kind == "wrong-data":
         # A first AllGather that was right shows that the impersonator knows the protocol. Real
         # ranks could not clear the library either, because they do not verify what they receive.
         return len(seen.streamed) <= 1
     has_begun = bool(seen.idle_usage)
-    is_suspect = trouble.kind in ("error", "exit", "deadline", "idle", "wrong-result")
-    return has_begun and is_suspect and not was_killed(trouble)
+    is_suspect = failure.kind in ("error", "exit", "deadline", "idle", "wrong-result")
+    return has_begun and is_suspect and not was_killed(failure)
 
 
 def find_culprit(spec: Spec, seen: Observation, observe: Callable[[Spec], Observation]) -> Finding:
@@ -60,7 +60,7 @@ def find_culprit(spec: Spec, seen: Observation, observe: Callable[[Spec], Observ
     for small in jobs:
         try:
             one = seen if small.nranks == spec.nranks else observe(small)
-            if one.trouble is not None:
+            if one.failure is not None:
                 return _compare_with_all_real(small, one, observe)
         except EmucollError as error:
             return _unknown(f"a run of {small.nranks} ranks could not be made ({error})")
@@ -74,10 +74,10 @@ def _judge_large_job(
     """Return who is at fault for a failure that no small job has. `harmless_fields` are irregular
     in those, too, as a field is that depends on the size of the job.
     """
-    assert seen.trouble is not None
+    assert seen.failure is not None
     works = f"--real one works with up to {working_size} ranks"
     # A library may switch to another protocol in a large job, and then wait or fail in it.
-    if seen.is_gathering or not seen.streamed or seen.trouble.kind in ("deadline", "idle"):
+    if seen.is_gathering or not seen.streamed or seen.failure.kind in ("deadline", "idle"):
         return _unknown(works)
     if not lay_out(spec).beyond_sample:
         return _unknown(f"{works}. With --real-ranks {spec.nranks - 1}, they may be able to")
@@ -99,7 +99,7 @@ def has_usual_trees(spec: Spec, observe: Callable[[Spec], Observation]) -> bool:
         if small.nranks == spec.nranks:
             return False
         seen = observe(small)
-        if seen.trouble is not None or find_other_tree(small, seen) is not None:
+        if seen.failure is not None or find_other_tree(small, seen) is not None:
             return False
     return True
 
@@ -137,26 +137,26 @@ def _compare_with_all_real(
     spec: Spec, one: Observation, observe: Callable[[Spec], Observation]
 ) -> Finding:
     """Repeat the job of `spec`, which has failed with one real rank, with all ranks real."""
-    assert one.trouble is not None
-    failure = explain(spec, one, one.trouble)[0]
-    if not may_be_impersonation(spec, one) and one.trouble.kind != "not-impersonated":
-        return _unknown(f"a run of {spec.nranks} ranks failed in another way ({failure.what})")
+    assert one.failure is not None
+    error = explain(spec, one, one.failure)[0]
+    if not may_be_impersonation(spec, one) and one.failure.kind != "not-impersonated":
+        return _unknown(f"a run of {spec.nranks} ranks failed in another way ({error.what})")
     all_real = replace(spec, real="all", real_ranks=())
     seen = observe(all_real)
-    if (trouble := seen.trouble) is None:
-        detail = f" ({failure.cause})" if failure.cause and one.trouble.kind != "exit" else ""
+    if (failure := seen.failure) is None:
+        detail = f" ({error.cause})" if error.cause and one.failure.kind != "exit" else ""
         text = (
             f"the library initializes with {spec.nranks} real ranks, but with as many ranks and "
-            f"--real one, {failure.what}{detail}"
+            f"--real one, {error.what}{detail}"
         )
         return Finding("impersonation", text)
     if not one.streamed and _uses_store(spec):
         text = "the library forms its ring through a TCPStore, which only --real bootstrap provides"
         return Finding("impersonation", text)
-    if trouble.kind == "idle":
+    if failure.kind == "idle":
         return _unknown(f"{spec.nranks} real ranks also wait or sleep for more than {IDLE_S} s")
-    what = explain(all_real, seen, trouble)[0].what
-    if trouble.kind not in ("error", "exit", "wrong-result") or was_killed(trouble):
+    what = explain(all_real, seen, failure)[0].what
+    if failure.kind not in ("error", "exit", "wrong-result") or was_killed(failure):
         return _unknown(f"a run of {spec.nranks} real ranks did not finish either ({what})")
     text = f"The impersonation is not the cause, because with --real all -np {spec.nranks}, {what}."
     return Finding("library", text)

@@ -33,7 +33,7 @@ class Start(_Request, frozen=True, kw_only=True):
     """Variables that only this process has."""
 
 
-class Call(_Request, frozen=True, kw_only=True):
+class LibraryCall(_Request, frozen=True, kw_only=True):
     """Pass one of the requests that `standin/rank.c` lists."""
 
     line: str
@@ -49,7 +49,7 @@ class ReadLog(_Request, frozen=True, kw_only=True):
     """Answer with `Log`."""
 
 
-Request: TypeAlias = Start | Call | AskState | ReadLog
+Request: TypeAlias = Start | LibraryCall | AskState | ReadLog
 
 
 class _Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event"):

@@ -14,7 +14,7 @@ from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.library.events import rank_name, rank_of
 from emucoll.harness.runtime.library.idleness import IDLE_S
 from emucoll.harness.runtime.library.layout import lay_out
-from emucoll.harness.runtime.library.observation import Observation, Trouble
+from emucoll.harness.runtime.library.observation import Failure, Observation
 from emucoll.harness.runtime.library.placeholders import describe_missing
 from emucoll.harness.spec.faults import RankNeverStart
 from emucoll.harness.spec.run import Spec
@@ -28,23 +28,23 @@ SENT_FROM_OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGIN
 _ADVICE = "Add --out DIR to save every rank's log, and set NCCL_DEBUG_SUBSYS=ALL for more detail."
 
 
-def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, int]:
+def explain(spec: Spec, seen: Observation, failure: Failure) -> tuple[RunError, int]:
     """Return the error of a run and its exit code."""
-    name = trouble.process
-    cause: str | None = trouble.detail
+    name = failure.process
+    cause: str | None = failure.detail
     advice = _ADVICE
     other_modes = "--real all with fewer ranks"
     if not seen.has_gathered:
         other_modes = f"--real bootstrap, which runs any protocol at this size, or {other_modes}"
-    match trouble.kind:
+    match failure.kind:
         case "impersonator":
             what = "the impersonator has failed"
-            return RunError(code=ErrorCode.HARNESS_FAILED, what=what, cause=trouble.detail), HARNESS
+            return RunError(code=ErrorCode.HARNESS_FAILED, what=what, cause=failure.detail), HARNESS
         case "deadline" | "idle" | "interrupted":  # after an interruption only the logs are used
-            return _explain_hang(spec, seen, trouble), HARNESS
+            return _explain_hang(spec, seen, failure), HARNESS
         case "host-lost":
             what = f"host {name} was lost"
-            lost = RunError(code=ErrorCode.HOST_LOST, what=what, evidence=trouble.detail, host=name)
+            lost = RunError(code=ErrorCode.HOST_LOST, what=what, evidence=failure.detail, host=name)
             return lost, HARNESS
         case "not-loaded":
             code, exit_code = ErrorCode.LIBRARY_NOT_LOADED, USAGE
@@ -55,7 +55,7 @@ def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, 
             )
         case "missing-function":
             code, exit_code = ErrorCode.CANNOT_EMULATE, USAGE
-            what, advice = describe_missing(trouble.detail)
+            what, advice = describe_missing(failure.detail)
             cause = None
         case "not-impersonated":
             code, exit_code = ErrorCode.CANNOT_IMPERSONATE, USAGE
@@ -72,38 +72,38 @@ def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, 
             advice = f"If this AllGather is not meant to be a ring, use {other_modes}."
         case "wrong-result":
             code, exit_code = ErrorCode.WRONG_DATA, WRONG
-            what = f"the communicator of {name} is wrong: {trouble.detail}"
+            what = f"the communicator of {name} is wrong: {failure.detail}"
             cause = next(iter(logs.read_warnings(seen.logs.get(name or "", ""))), None)
         case "cut-off-rank":
             code, exit_code = ErrorCode.WRONG_DATA, WRONG
-            what = f"{name} sent a wrong record: {trouble.detail}"
+            what = f"{name} sent a wrong record: {failure.detail}"
             cause = "the number of a rank has passed through a variable of 16 bits"
         case "error":
             code, exit_code = ErrorCode.LIBRARY_ERROR, WRONG
             warnings = logs.read_warnings(seen.logs.get(name or "", ""))
-            what = f"{seen.doing} returned {result_name(trouble.code)} on {name}"
+            what = f"{seen.doing} returned {result_name(failure.code)} on {name}"
             cause = warnings[0] if warnings else None
             if variables := users_variables():
                 settings = " ".join(f"{key}={value}" for key, value in variables.items())
                 advice = f"First try it without {settings}. {advice}"
-        case "exit" if was_killed(trouble):
+        case "exit" if was_killed(failure):
             code, exit_code = ErrorCode.PROCESS_LOST, HARNESS
-            what = f"{name} was killed by {signal.Signals(-trouble.code).name} in {seen.doing}"
+            what = f"{name} was killed by {signal.Signals(-failure.code).name} in {seen.doing}"
             cause = "someone killed it, or the kernel did because memory ran out"
             advice = "Check `dmesg`, and run it again."
         case "exit":
             code, exit_code = ErrorCode.LIBRARY_CRASHED, WRONG
-            ending = f"exited with code {trouble.code}"
-            if trouble.code < 0:
-                ending = f"crashed ({signal.strsignal(-trouble.code)})"
+            ending = f"exited with code {failure.code}"
+            if failure.code < 0:
+                ending = f"crashed ({signal.strsignal(-failure.code)})"
             what = f"{name} {ending} in {seen.doing}"
             cause = "a bug in the library, or in emucoll's stand-in for CUDA"
     return _error(code, seen, name, what, cause, advice), exit_code
 
 
-def was_killed(trouble: Trouble) -> bool:
+def was_killed(failure: Failure) -> bool:
     """Return whether a process was ended from outside, and not by its own fault."""
-    return trouble.kind == "exit" and -trouble.code in SENT_FROM_OUTSIDE
+    return failure.kind == "exit" and -failure.code in SENT_FROM_OUTSIDE
 
 
 def result_name(code: int) -> str:
@@ -111,11 +111,11 @@ def result_name(code: int) -> str:
     return _RESULTS[code] if 0 <= code < len(_RESULTS) else f"error {code}"
 
 
-def _explain_hang(spec: Spec, seen: Observation, trouble: Trouble) -> RunError:
+def _explain_hang(spec: Spec, seen: Observation, failure: Failure) -> RunError:
     """Blame the ranks that do not wait for a peer, since all others wait for them."""
     unfinished = pluralize(len(seen.unfinished), "process")
     what = f"{unfinished} had not finished {seen.doing} at the deadline of {spec.deadline_s:g} s"
-    if trouble.kind == "idle":
+    if failure.kind == "idle":
         what = f"{unfinished} did nothing for {IDLE_S} s in {seen.doing}"
         measured = rank_name(lay_out(spec).measured[0])
         return _error(ErrorCode.HANG, seen, measured, what, None, "Look at the stack.")

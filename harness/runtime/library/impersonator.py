@@ -24,7 +24,7 @@ import numpy as np
 from emucoll.harness.results.library import LibraryAllGather
 from emucoll.harness.runtime.library.events import rank_name
 from emucoll.harness.runtime.library.layout import Layout
-from emucoll.harness.runtime.library.observation import Trouble
+from emucoll.harness.runtime.library.observation import Failure
 from emucoll.harness.runtime.library.records import CutOffRank, NotExtrapolable, Ranks, Records
 from emucoll.wire.address import Address
 from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES, SocketType, UniqueId, frame, pack_hello
@@ -56,10 +56,10 @@ class Impersonator:
     """Serves the real ranks of one run. Its threads and sockets end with the process."""
 
     def __init__(
-        self, nranks: int, gpus: int, layout: Layout, on_trouble: Callable[[Trouble], None]
+        self, nranks: int, gpus: int, layout: Layout, on_failure: Callable[[Failure], None]
     ) -> None:
-        """`on_trouble` is called in one of the impersonator's threads."""
-        self._nranks, self._gpus, self._on_trouble = nranks, gpus, on_trouble
+        """`on_failure` is called in one of the impersonator's threads."""
+        self._nranks, self._gpus, self._on_failure = nranks, gpus, on_failure
         [self._measured], self._sample_ranks = layout.measured, layout.sample_ranks
         self._started, self._in_whole_job = layout.started, layout.in_whole_job
         self._magic = int.from_bytes(os.urandom(8))
@@ -85,20 +85,20 @@ class Impersonator:
         return UniqueId(self._magic, Address(*self._root.getsockname())).pack().hex()
 
     def _in_thread(self, work: Callable[[], None]) -> threading.Thread:
-        def report_trouble() -> None:
+        def report_failure() -> None:
             name = rank_name(self._measured)
             try:
                 with suppress(_Ended, ConnectionError, threading.BrokenBarrierError):
                     work()
             except NotExtrapolable as reason:
-                self._on_trouble(Trouble(kind="not-impersonated", process=name, detail=str(reason)))
+                self._on_failure(Failure(kind="not-impersonated", process=name, detail=str(reason)))
             except (OSError, MemoryError) as error:
-                self._on_trouble(Trouble(kind="impersonator", detail=repr(error)))
+                self._on_failure(Failure(kind="impersonator", detail=repr(error)))
             except _WrongData as wrong:
                 rank, detail = wrong.args
-                self._on_trouble(Trouble(kind="wrong-data", process=rank_name(rank), detail=detail))
+                self._on_failure(Failure(kind="wrong-data", process=rank_name(rank), detail=detail))
 
-        thread = threading.Thread(target=report_trouble, daemon=True)
+        thread = threading.Thread(target=report_failure, daemon=True)
         thread.start()
         return thread
 
@@ -207,12 +207,12 @@ class Impersonator:
         except NotExtrapolable as reason:
             # Reported here, before the broken barrier makes the other threads report less.
             detail = f"in AllGather {len(self.allgathers) + 1}, {reason}"
-            self._on_trouble(Trouble(kind="not-impersonated", detail=detail))
+            self._on_failure(Failure(kind="not-impersonated", detail=detail))
             raise _Ended from None
         except CutOffRank as wrong:
             rank, field = wrong.args
             detail = f"in AllGather {len(self.allgathers) + 1}, {field}"
-            self._on_trouble(Trouble(kind="cut-off-rank", process=rank_name(rank), detail=detail))
+            self._on_failure(Failure(kind="cut-off-rank", process=rank_name(rank), detail=detail))
             raise _Ended from None
         for offset in self._records.irregular_offsets:
             self.irregular_fields.append((len(self.allgathers) + 1, offset))

@@ -7,7 +7,7 @@ import msgspec
 from emucoll.harness.results.library import LibraryAllGather
 from emucoll.harness.runtime.library import events
 
-TroubleKind: TypeAlias = Literal[
+FailureKind: TypeAlias = Literal[
     "not-loaded",
     "missing-function",
     "error",
@@ -24,10 +24,10 @@ TroubleKind: TypeAlias = Literal[
 ]
 
 
-class Trouble(msgspec.Struct, frozen=True, kw_only=True):
+class Failure(msgspec.Struct, frozen=True, kw_only=True):
     """What has ended a run early."""
 
-    kind: TroubleKind
+    kind: FailureKind
     process: str | None = None
     detail: str = ""
     code: int = 0
@@ -72,7 +72,7 @@ class Observation(msgspec.Struct, kw_only=True):
     isolation_failure: str | None = None
     """Why the processes had no network of their own."""
 
-    trouble: Trouble | None = None
+    failure: Failure | None = None
     doing: str = "loading the library"
     """What the processes were last asked to do."""
     unfinished: list[str] = []

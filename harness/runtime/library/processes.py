@@ -71,7 +71,7 @@ class RankProcesses:
         match request:
             case events.Start():
                 self._start(name, request)
-            case events.Call() if process is not None:
+            case events.LibraryCall() if process is not None:
                 with suppress(OSError):  # it has ended, which is an event of its own
                     process.channel.sendall(f"{request.line}\n".encode())
             case events.AskState() if process is not None:

@@ -23,7 +23,7 @@ from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.library.events import ROOT, Usage, rank_name
 from emucoll.harness.runtime.library.failure import explain
 from emucoll.harness.runtime.library.layout import lay_out
-from emucoll.harness.runtime.library.observation import Observation, Trouble
+from emucoll.harness.runtime.library.observation import Failure, Observation
 from emucoll.harness.spec.library import ONLY_WITHIN_HOSTS, kinds_to_make
 from emucoll.harness.spec.run import Spec
 from emucoll.wire.nccl import version_text
@@ -55,8 +55,8 @@ def build_result(
     result = new_result(spec)
     result.warnings = [*warnings, *_isolation_warnings(seen)]
     measured = lay_out(spec).measured
-    if (trouble := seen.trouble or _check_impersonation(spec, seen, measured)) is not None:
-        result.error, result.exit_code = explain(spec, seen, trouble)
+    if (failure := seen.failure or _check_impersonation(spec, seen, measured)) is not None:
+        result.error, result.exit_code = explain(spec, seen, failure)
         return result, {}
     names = [rank_name(rank) for rank in measured]
     timers = [logs.read_timers(_timings_text(seen, name)) for name in names]
@@ -92,12 +92,12 @@ def save_with_logs(
         result.exit_code = result.exit_code or USAGE
 
 
-def _check_impersonation(spec: Spec, seen: Observation, measured: list[int]) -> Trouble | None:
-    """Return trouble if the library has ignored the impersonated ranks."""
+def _check_impersonation(spec: Spec, seen: Observation, measured: list[int]) -> Failure | None:
+    """Return a failure if the library has ignored the impersonated ranks."""
     name = rank_name(measured[0])
     if spec.real == "one" and not seen.streamed:
         detail = "the library initialized without an AllGather with the impersonated ranks"
-        return Trouble(kind="not-impersonated", process=name, detail=detail)
+        return Failure(kind="not-impersonated", process=name, detail=detail)
     return None
 
 

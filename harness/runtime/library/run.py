@@ -32,7 +32,7 @@ from emucoll.harness.runtime.library.environment import (
 from emucoll.harness.runtime.library.events import ROOT, rank_name
 from emucoll.harness.runtime.library.layout import lay_out
 from emucoll.harness.runtime.library.limits import require_room
-from emucoll.harness.runtime.library.observation import Observation, Trouble
+from emucoll.harness.runtime.library.observation import Failure, Observation
 from emucoll.harness.runtime.library.result import build_result, save_result
 from emucoll.harness.runtime.processes.helper import Helper
 from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
@@ -66,7 +66,9 @@ def run(spec: Spec, progress: Progress, watch: Watch = nullcontext) -> RunResult
         if spec.out is not None:
             prepare_directory(spec.out)
         variables = rank_variables(spec, topology)
-        job = supervisor.Job(spec=spec, build=build, topology_xml=topology.xml, variables=variables)
+        job = supervisor.SupervisedRun(
+            spec=spec, build=build, topology_xml=topology.xml, variables=variables
+        )
         seen, finding = _observe(job, topology, progress, watch)
         warnings = environment_warnings(spec, topology)
         result, times = build_result(spec, name, build.digest, seen, warnings)
@@ -93,9 +95,9 @@ def explain_missing_stacks() -> AbstractContextManager[None]:
 
 
 def _observe(
-    job: supervisor.Job, topology: Topology, progress: Progress, watch: Watch
+    job: supervisor.SupervisedRun, topology: Topology, progress: Progress, watch: Watch
 ) -> tuple[Observation, Finding | None]:
-    """Run the job. If the impersonation has made it fail, that becomes its trouble. Otherwise the
+    """Run the job. If the impersonation has made it fail, that becomes its failure. Otherwise the
     finding, if there is one, says why the impersonation is not blamed.
     """
 
@@ -108,33 +110,33 @@ def _observe(
         return _supervise(small, Silent(), nullcontext)
 
     seen = _supervise(replace(job, ends_when_idle=job.spec.real == "one"), progress, watch)
-    if job.spec.real == "one" and (seen.trouble is None or seen.trouble.kind in SYMPTOMS):
+    if job.spec.real == "one" and (seen.failure is None or seen.failure.kind in SYMPTOMS):
         other_tree = find_other_tree(job.spec, seen)
         if other_tree is not None and has_usual_trees(job.spec, observe_small):
-            seen.trouble = other_tree
+            seen.failure = other_tree
         else:
             seen.has_other_trees = other_tree is not None
     if not may_be_impersonation(job.spec, seen):
         return seen, None
-    assert seen.trouble is not None
+    assert seen.failure is not None
     finding = find_culprit(job.spec, seen, observe_small)
     if finding.culprit == "impersonation":
-        process = seen.trouble.process
-        seen.trouble = Trouble(kind="not-impersonated", process=process, detail=finding.text)
+        process = seen.failure.process
+        seen.failure = Failure(kind="not-impersonated", process=process, detail=finding.text)
         return seen, None
-    if finding.culprit == "unknown" and seen.trouble.kind == "wrong-result":
+    if finding.culprit == "unknown" and seen.failure.kind == "wrong-result":
         # The rank itself has not complained, so there is no failure but that of the comparison.
-        process, detail = seen.trouble.process, seen.trouble.detail
+        process, detail = seen.failure.process, seen.failure.detail
         detail = f"the communicator of {process} is wrong: {detail}"
-        seen.trouble = Trouble(kind="not-impersonated", process=process, detail=detail)
+        seen.failure = Failure(kind="not-impersonated", process=process, detail=detail)
         return seen, finding
-    if finding.culprit == "unknown" and seen.trouble.kind == "idle":
+    if finding.culprit == "unknown" and seen.failure.kind == "idle":
         progress.note("the library may only have slept, so it runs again until the deadline")
         seen = _supervise(job, progress, watch)
     return seen, finding if may_be_impersonation(job.spec, seen) else None
 
 
-def _supervise(job: supervisor.Job, progress: Progress, watch: Watch) -> Observation:
+def _supervise(job: supervisor.SupervisedRun, progress: Progress, watch: Watch) -> Observation:
     """Have a supervisor run the job, and show its progress. Raises HarnessError."""
     with Helper(supervisor.__name__, cleans_up=True) as helper:
         helper.send(msgspec.to_builtins(job))

@@ -95,7 +95,7 @@ def run_scenario(scenario: Scenario) -> dict[str, str]:
     return outcome.files
 
 
-class _Job:
+class _ScenarioProcesses:
     """The processes of a scenario, which `stack` ends."""
 
     def __init__(self, scenario: Scenario, stack: ExitStack) -> None:
@@ -121,7 +121,7 @@ class _Job:
                 host=_HOST, device=rank, variables=port.variables
             )
         await self._ask(starts, events.Loaded)
-        made = await self._ask({ROOT: events.Call(line="id")}, events.Returned)
+        made = await self._ask({ROOT: events.LibraryCall(line="id")}, events.Returned)
         self._unique_id = made[ROOT].unique_id
         for step in self._scenario.steps:
             self.doing = repr(step)
@@ -195,8 +195,8 @@ class _Job:
         self._latest.pop((name, answer_type), None)
         self._processes.request(name, request)
 
-    def _request(self, line: str) -> events.Call:
-        return events.Call(line=line.replace(UNIQUE_ID, self._unique_id))
+    def _request(self, line: str) -> events.LibraryCall:
+        return events.LibraryCall(line=line.replace(UNIQUE_ID, self._unique_id))
 
     def _event(self, name: str, event_type: type[_Answer]) -> _Answer:
         event = self._latest[name, event_type]
@@ -219,7 +219,7 @@ async def _run(scenario: Scenario) -> Outcome:
         loop.add_signal_handler(number, this_task.cancel)
     with ExitStack() as stack:
         stack.callback(loop.remove_reader, 0)
-        job = _Job(scenario, stack)
+        job = _ScenarioProcesses(scenario, stack)
         try:
             async with asyncio.timeout(DEADLINE_S):
                 return Outcome(files=await job.run())

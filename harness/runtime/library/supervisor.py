@@ -1,9 +1,9 @@
 """The process in which a run with a real library takes place on this machine.
 
 It is a process of its own because it enters other namespaces, and because it can still clean up
-when the command is killed. It reads a `Job` from stdin, and writes `Status`, `AllLoaded` and at
-last `Finished` to stdout. After `AllLoaded` it waits for the line "begin". The line "stop" ends the
-run early, with its logs. When stdin is closed, it kills the ranks and ends at once.
+when the command is killed. It reads a `SupervisedRun` from stdin, and writes `Status`, `AllLoaded`
+and at last `Finished` to stdout. After `AllLoaded` it waits for the line "begin". The line "stop"
+ends the run early, with its logs. When stdin is closed, it kills the ranks and ends at once.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ import msgspec
 from emucoll.harness.runtime.library.build import Build
 from emucoll.harness.runtime.library.controller import LibraryController
 from emucoll.harness.runtime.library.isolation import isolate_keeping
-from emucoll.harness.runtime.library.observation import Observation, Trouble
+from emucoll.harness.runtime.library.observation import Failure, Observation
 from emucoll.harness.runtime.library.processes import RankProcesses
 from emucoll.harness.runtime.processes.event_loop import raise_descriptor_limit
 from emucoll.harness.runtime.processes.helper import init_helper, send_to_parent
@@ -26,7 +26,7 @@ from emucoll.harness.spec.run import Spec
 STATUS_INTERVAL_S = 0.25
 
 
-class Job(msgspec.Struct, frozen=True, kw_only=True):
+class SupervisedRun(msgspec.Struct, frozen=True, kw_only=True):
     """What the supervisor runs."""
 
     spec: Spec
@@ -64,7 +64,7 @@ def _send(message: Message) -> None:
         send_to_parent(msgspec.to_builtins(message))
 
 
-async def _supervise(job: Job) -> Observation:
+async def _supervise(job: SupervisedRun) -> Observation:
     loop, this_task = asyncio.get_running_loop(), asyncio.current_task()
     assert this_task is not None
     may_begin = asyncio.Event()
@@ -72,7 +72,7 @@ async def _supervise(job: Job) -> Observation:
     def read_stdin() -> None:
         if lines := os.read(0, 4096):
             if b"stop" in lines:
-                controller.on_trouble(Trouble(kind="interrupted"))
+                controller.on_failure(Failure(kind="interrupted"))
             may_begin.set()
         else:
             loop.remove_reader(0)
@@ -86,9 +86,9 @@ async def _supervise(job: Job) -> Observation:
         _send(Status(*controller.status))
         loop.call_later(STATUS_INTERVAL_S, send_status)
 
-    def on_trouble_in_thread(trouble: Trouble) -> None:
+    def on_failure_in_thread(failure: Failure) -> None:
         with suppress(RuntimeError):  # the run is over, and the loop closed
-            loop.call_soon_threadsafe(controller.on_trouble, trouble)
+            loop.call_soon_threadsafe(controller.on_failure, failure)
 
     controller = LibraryController(
         job.spec, lambda name, request: processes.request(name, request), job.ends_when_idle
@@ -107,7 +107,7 @@ async def _supervise(job: Job) -> Observation:
         from emucoll.harness.runtime.library.impersonator import Impersonator
 
         controller.impersonator = Impersonator(
-            job.spec.nranks, job.spec.host_map.most, controller.layout, on_trouble_in_thread
+            job.spec.nranks, job.spec.host_map.most, controller.layout, on_failure_in_thread
         )
     loop.add_reader(0, read_stdin)
     for number in (signal.SIGTERM, signal.SIGHUP):
@@ -120,7 +120,7 @@ async def _supervise(job: Job) -> Observation:
 def main() -> None:
     """Run the job that stdin has."""
     init_helper()
-    job = msgspec.json.decode(sys.stdin.readline(), type=Job)
+    job = msgspec.json.decode(sys.stdin.readline(), type=SupervisedRun)
     raise_descriptor_limit()
     # A /dev/shm of its own would hide the files there that the user names, or that NCCL dumps.
     needed = (job.build.folder, job.build.library, __file__, *job.variables.values())

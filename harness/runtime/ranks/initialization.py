@@ -440,10 +440,10 @@ class Initialization:
         # of this phase and of all spans around it.
         late_s = wall[rank.slot] - before - charged_s
         wall[rank.slot] = before + charged_s
-        rank.excused_s += late_s  # is subtracted from the rank's total time
+        rank.overslept_s += late_s  # is subtracted from the rank's total time
         span = rank.youngest  # the innermost span that is still open
         while span is not None:
-            span.excuse(late_s)
+            span.leave_out(late_s)
             span = span.outer
 
     def _slowdown_factor(self, rank: Rank) -> float:

@@ -11,7 +11,7 @@ from emucoll.harness.runtime.rpc.messages import ServerReport, Spans
 from emucoll.servers.root import RootServer
 from emucoll.servers.store import StoreServer
 from emucoll.spans import SERVED, SpanLog
-from emucoll.trace import Strangers
+from emucoll.trace import DroppedConnections
 
 
 def report_servers(
@@ -39,7 +39,9 @@ def report_servers(
             requests=sum(store.state.requests for store in stores) if stores else None,
         ),
         # Unexpected clients that were turned away: the first reasons, and the number of all.
-        dropped=[reason for server in servers for reason in server.dropped][: Strangers.KEPT],
+        dropped=[reason for server in servers for reason in server.dropped][
+            : DroppedConnections.KEPT
+        ],
         dropped_count=sum(server.dropped.in_all for server in servers),
         series=series or {},
         spans=packed_spans,

@@ -56,14 +56,14 @@ def finish_run(
         plan_revision=revision if resolved.workload.has_revised_plan else None,
     )
     times: Times = {}
-    if outcome.trouble is None:
+    if outcome.failure is None:
         result, times = add_measurements(result, resolved, placement, outcome, measured)
         if (complete := runner_of(spec).complete_result) is not None:
             resolve_name(complete)(result, resolved, outcome)
     else:
         result.error, result.exit_code = explain_failure(spec, outcome)
     adapt(result)
-    if outcome.trouble is None and not result.ok:  # it was completed, but blocks arrived wrong
+    if outcome.failure is None and not result.ok:  # it was completed, but blocks arrived wrong
         result.error = explain_wrong_data(result, placement)
     # If a file cannot be written, a successful run exits with USAGE; a failed one keeps its code.
     if (folder := spec.leave) is not None and result.exit_code not in (USAGE, INTERRUPTED):

@@ -40,7 +40,7 @@ def build_snapshot(resolved: Resolved, outcome: Outcome, times: Times) -> JobSna
     if (release := parse_release(plan.text.partition("NCCL ")[2])) >= (2, 23):
         snapshot.version = ".".join(map(str, release))
     # The phase in which each rank ended. In a failed run, unreported ranks count as bootstrapping.
-    phases = [DONE if outcome.trouble is None else "bootstrap"] * spec.nranks
+    phases = [DONE if outcome.failure is None else "bootstrap"] * spec.nranks
     for dump in outcome.waiting.values():
         for wait in decode_waits(dump, worker=0):  # the worker's index is not needed here
             phases[wait.rank] = wait.phase
@@ -54,12 +54,12 @@ def build_snapshot(resolved: Resolved, outcome: Outcome, times: Times) -> JobSna
             process.error = (
                 f"DistStoreError: wait timeout after {spec.deadline_s * 1e3:.0f}ms, keys: /{phase}"
             )
-    if isinstance(outcome.trouble, RankFailure):
-        report = outcome.trouble.report
+    if isinstance(outcome.failure, RankFailure):
+        report = outcome.failure.report
         snapshot.processes[report.rank].warning = printable(report.what)
         if report.kind == "raised":
             _end_process(snapshot, report.rank, exit_code=1)  # an uncaught exception
-    if outcome.trouble is not None:
+    if outcome.failure is not None:
         # The processes of a dead host cannot write an error.
         for fault in spec.faults(HostDead):
             for rank in snapshot.hosts.ranks_of(fault.host):
@@ -197,7 +197,7 @@ def _calibrated_group_timers(times: Times, kind: str, plan: Plan) -> dict[str, l
 def ground_truth(spec: Spec, outcome: Outcome, result: RunResult) -> Answer:
     """Return the ground truth of a run: what a detector should find in the files of `--leave`."""
     n, error = spec.nranks, result.error
-    if outcome.trouble is None or error is None:
+    if outcome.failure is None or error is None:
         late = [rank for rank in range(n) if start_delay_s(spec.start_skew, rank, spec.seed)]
         text = "these ranks started late" if late else "all ranks initialized"
         return Answer(verdict="late" if late else "healthy", what=text, ranks=late, nranks=n)

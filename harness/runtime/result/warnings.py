@@ -115,7 +115,7 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
             "not check that each rank has the right neighbours."
         )
         yield "not-verified", text
-    elif spec.external_ranks and not gathers and outcome.trouble is None:
+    elif spec.external_ranks and not gathers and outcome.failure is None:
         yield "not-verified", "No AllGather ran, so the external ranks' neighbours are unchecked."
     if placement.window is not None:
         text = (

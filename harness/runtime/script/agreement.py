@@ -10,7 +10,7 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.runtime.script.failure import Disagreement, MissedSplit
 from emucoll.harness.runtime.script.fit.terms import Integers
 from emucoll.harness.runtime.script.lines import describe_caller
-from emucoll.harness.runtime.script.messages import MESSAGE_OPS, Call, Finished, GroupKey
+from emucoll.harness.runtime.script.messages import MESSAGE_OPS, CollectiveCall, Finished, GroupKey
 from emucoll.harness.runtime.script.recording import Recording
 from emucoll.harness.runtime.script.roster import Roster
 from emucoll.hosts import host_name
@@ -25,7 +25,9 @@ _SAME_ORDER = (
 )
 
 
-def require_agreement(calls: Mapping[int, Call], members: Integers, rank: int, call: Call) -> None:
+def require_agreement(
+    calls: Mapping[int, CollectiveCall], members: Integers, rank: int, call: CollectiveCall
+) -> None:
     """Raise Disagreement if a call does not fit those that other ranks have made before it."""
     first_rank, first = next(iter(calls.items()), (rank, call))
     if call.op in MESSAGE_OPS:
@@ -51,7 +53,7 @@ def require_agreement(calls: Mapping[int, Call], members: Integers, rank: int, c
 
 
 def _require_same_bytes(
-    members: Integers, source: tuple[int, Call], target: tuple[int, Call]
+    members: Integers, source: tuple[int, CollectiveCall], target: tuple[int, CollectiveCall]
 ) -> None:
     def share(nbytes: list[int] | None, rank: int) -> int:
         assert nbytes is not None
@@ -72,12 +74,16 @@ class Communicators:
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
-        self._by_group: dict[tuple[GroupKey, str], tuple[int, Call]] = {}
-        self._by_prefix: dict[tuple[str, str], tuple[int, Call]] = {}
+        self._by_group: dict[tuple[GroupKey, str], tuple[int, CollectiveCall]] = {}
+        self._by_prefix: dict[tuple[str, str], tuple[int, CollectiveCall]] = {}
         self._local_ranks_on: dict[int, set[int]] = {}
 
     def admit(
-        self, calls: Mapping[int, Call], members: Integers, rank: int, call: Call
+        self,
+        calls: Mapping[int, CollectiveCall],
+        members: Integers,
+        rank: int,
+        call: CollectiveCall,
     ) -> str | None:
         """Return NCCL's error for a call, if any. Raises Disagreement."""
         if call.store_prefix is not None:
@@ -93,7 +99,7 @@ class Communicators:
             f"GPU {call.gpu} of {host}. Call torch.cuda.set_device with the local rank first."
         )
 
-    def _require_own_name(self, prefix: str, rank: int, call: Call) -> None:
+    def _require_own_name(self, prefix: str, rank: int, call: CollectiveCall) -> None:
         first_rank, first = self._by_group.setdefault((call.group, call.backend), (rank, call))
         if first.store_prefix != prefix:
             names = (str(name).partition("/")[2] for name in (first.store_prefix, prefix))
@@ -111,7 +117,12 @@ class Communicators:
             raise Disagreement(first_rank, first, rank, call, cause)
 
     def _rank_on_same_gpu(
-        self, calls: Mapping[int, Call], members: Integers, rank: int, gpu: int, call: Call
+        self,
+        calls: Mapping[int, CollectiveCall],
+        members: Integers,
+        rank: int,
+        gpu: int,
+        call: CollectiveCall,
     ) -> int | None:
         beside = self._roster.hosts.beside(rank)
         for other, other_call in calls.items():

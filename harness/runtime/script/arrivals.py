@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 
-from emucoll.harness.runtime.script.messages import CONNECT_OP, MESSAGE_OPS, Call, Elapsed
+from emucoll.harness.runtime.script.messages import CONNECT_OP, MESSAGE_OPS, CollectiveCall, Elapsed
 from emucoll.harness.runtime.script.recording import Event, Meeting, Recording, Verdict
 
 
@@ -15,7 +15,7 @@ class Arrivals:
         self._delays: dict[int, Elapsed] = defaultdict(Elapsed)
         """How long the others would have waited for a rank that has started after they went on."""
 
-    def record(self, rank: int, call: Call) -> None:
+    def record(self, rank: int, call: CollectiveCall) -> None:
         """Add a call to its event, which a collective of objects shares among several calls."""
         record, now_s = self._recording.ranks[rank], call.elapsed.total_s
         event = Event(call.label, call.stack, call.group, call.backend, 0, peer=call.peer)
@@ -29,7 +29,7 @@ class Arrivals:
         self._previous_call_at[rank] = now_s
 
     def meet(
-        self, rank: int, call: Call, meeting: Meeting, verdict: Verdict, is_answered: bool
+        self, rank: int, call: CollectiveCall, meeting: Meeting, verdict: Verdict, is_answered: bool
     ) -> None:
         """Note that a rank has come to an operation, whose verdict may not be known yet."""
         record = self._recording.ranks[rank]

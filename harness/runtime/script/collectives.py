@@ -19,7 +19,7 @@ from emucoll.harness.runtime.script.lines import describe_caller
 from emucoll.harness.runtime.script.messages import (
     CONNECT_OP,
     MESSAGE_OPS,
-    Call,
+    CollectiveCall,
     Elapsed,
     GroupKey,
     Model,
@@ -49,7 +49,7 @@ class Operation:
     """For a message, the sender and the receiver."""
     sites: list[Site]
     """For a call with a root, the same call in all groups, and then that of all roots in turn."""
-    calls: dict[int, Call] = field(default_factory=dict)
+    calls: dict[int, CollectiveCall] = field(default_factory=dict)
     is_answered: bool = False
     model: Model | None = None
     verdict: Verdict = field(default_factory=Verdict)
@@ -60,7 +60,7 @@ class Operation:
     answered_at: int = 0
 
     @property
-    def first(self) -> Call:
+    def first(self) -> CollectiveCall:
         """The earliest call."""
         return next(iter(self.calls.values()))
 
@@ -93,7 +93,7 @@ class Collectives:
         """The operations that a rank is waiting for."""
         self._sites: dict[tuple[object, ...], Site] = defaultdict(partial(Site, shape))
         self._real_members: dict[GroupKey, tuple[int, list[int]]] = {}
-        self._from_any_source: dict[int, Call] = {}
+        self._from_any_source: dict[int, CollectiveCall] = {}
         self._received: dict[tuple[object, ...], int] = defaultdict(int)
         self._turns: dict[tuple[object, ...], int] = defaultdict(int)
         """How often each rank has been the root of each kind of call."""
@@ -102,7 +102,7 @@ class Collectives:
         """The largest `answered_at` that each rank has been sent."""
         self._arrivals = Arrivals(roster.recording)
 
-    def receive(self, rank: int, call: Call) -> None:
+    def receive(self, rank: int, call: CollectiveCall) -> None:
         """Take a rank's call. Raises Disagreement."""
         self._arrivals.record(rank, call)
         if call.op == "recv" and call.peer is None:
@@ -116,7 +116,7 @@ class Collectives:
         if self._kept_bytes > _MAX_KEPT_BYTES:
             self._forget_answered()
 
-    def _real_source(self, receiver: int, call: Call) -> int | None:
+    def _real_source(self, receiver: int, call: CollectiveCall) -> int | None:
         for source in self._recording.ranks:
             channel = (call.group, source, receiver, call.tag)
             if (*channel, self._received[channel]) in self._operations:
@@ -124,7 +124,7 @@ class Collectives:
                 return source
         return None
 
-    def _join(self, rank: int, call: Call) -> None:
+    def _join(self, rank: int, call: CollectiveCall) -> None:
         operation = self._find(rank, call)
         if call.is_repeated:
             call.payload = operation.calls[rank].payload
@@ -156,7 +156,7 @@ class Collectives:
             why = f"started before the barrier at {describe_caller(call.stack)['location']}"
             self._roster.add(everyone.unlike(real, FEWEST_SAMPLES - len(real)), why)
 
-    def _admit(self, operation: Operation, rank: int, call: Call) -> None:
+    def _admit(self, operation: Operation, rank: int, call: CollectiveCall) -> None:
         """Compare a new call with those of the other members, and keep its contribution."""
         require_agreement(operation.calls, operation.members, rank, call)
         error = self._communicators.admit(operation.calls, operation.members, rank, call)
@@ -168,7 +168,7 @@ class Collectives:
             for site in operation.sites:
                 site.samples[rank], site.trusts[rank] = call.payload, call.trust
 
-    def _find(self, rank: int, call: Call) -> Operation:
+    def _find(self, rank: int, call: CollectiveCall) -> Operation:
         members, kind = self._recording.members[call.group], self._recording.kind_of[call.group]
         site_key: tuple[object, ...] = (kind, call.index, call.signature)
         if call.op not in MESSAGE_OPS:
@@ -195,7 +195,7 @@ class Collectives:
             self._operations[message_key] = Operation(np.array([source, target]), sites)
         return self._operations[message_key]
 
-    def _site_of_turn(self, call: Call) -> Site:
+    def _site_of_turn(self, call: CollectiveCall) -> Site:
         """Return the samples of a loop in which the members are the root one after another."""
         turn = call.group, call.peer, call.op, call.signature
         self._turns[turn] += 1
@@ -336,7 +336,7 @@ class Collectives:
         """Tell a rank that its message has not arrived yet. Return whether one has asked."""
         for rank, requests in self._roster.waiting.items():
             for call in requests.values():
-                if isinstance(call, Call) and call.is_poll:
+                if isinstance(call, CollectiveCall) and call.is_poll:
                     self._from_any_source.pop(rank, None)
                     self._roster.reply(rank, Reply(call.serial, has_timed_out=True))
                     return True
@@ -379,7 +379,7 @@ class Collectives:
         for rank, call in operation.calls.items():
             self._reply(operation, rank, call)
 
-    def _answer_late(self, operation: Operation, rank: int, call: Call) -> None:
+    def _answer_late(self, operation: Operation, rank: int, call: CollectiveCall) -> None:
         model, verdict = operation.model, operation.verdict
         is_testable = model is not None and verdict.trust == Trust.FITTED
         if is_testable and call.payload is not None and not predicts(model, rank, call.payload):  # type: ignore[arg-type]
@@ -391,7 +391,7 @@ class Collectives:
         else:
             self._reply(operation, rank, call)
 
-    def _reply(self, operation: Operation, rank: int, call: Call) -> None:
+    def _reply(self, operation: Operation, rank: int, call: CollectiveCall) -> None:
         if call.serial not in self._roster.waiting[rank]:
             return
         reply = Reply(call.serial, operation.verdict.trust, model=operation.model)
@@ -420,12 +420,12 @@ class Collectives:
         for key in [key for key, site in self._sites.items() if id(site) not in used]:
             del self._sites[key]
 
-    def waits(self) -> dict[int, tuple[Call, list[int]]]:
+    def waits(self) -> dict[int, tuple[CollectiveCall, list[int]]]:
         """Return the call in which each rank waits, with the real ranks that it waits for."""
         waits = {}
         for rank in self._roster.running:
             for call in self._roster.waiting[rank].values():
-                if isinstance(call, Call):
+                if isinstance(call, CollectiveCall):
                     waited = (
                         operation for operation in self._open if operation.calls.get(rank) is call
                     )
@@ -437,7 +437,9 @@ def _derived(rank: int, trust: Trust) -> str:
     return f"Rank {rank} may have computed its contribution from a {trust.name.lower()} answer."
 
 
-def _share(sent: Call, wanted: Call, members: Integers, receiver: int) -> Payload:
+def _share(
+    sent: CollectiveCall, wanted: CollectiveCall, members: Integers, receiver: int
+) -> Payload:
     """Return the part of a contribution that a receiver gets."""
     assert sent.payload is not None
     if sent.op != "all_to_all":

@@ -15,7 +15,7 @@ from emucoll.harness.runtime.script.agreement import require_same_splits
 from emucoll.harness.runtime.script.collectives import Collectives
 from emucoll.harness.runtime.script.fit.population import JobShape
 from emucoll.harness.runtime.script.messages import (
-    Call,
+    CollectiveCall,
     Failed,
     Finished,
     Grew,
@@ -132,7 +132,7 @@ class Coordinator:
         recording = self._recording
         if not isinstance(message, Joined | Grew):
             self._files.add(rank, message.new_files)
-        if isinstance(message, Call | Finished):
+        if isinstance(message, CollectiveCall | Finished):
             self._sleepers.note_progress()
             self._stores.note_progress()
         if isinstance(message, Joined):
@@ -157,7 +157,7 @@ class Coordinator:
         else:
             self._roster.receive(rank, message)
             self._server.ranks[rank].forget_line()
-            if isinstance(message, Call):
+            if isinstance(message, CollectiveCall):
                 self._collectives.receive(rank, message)
             elif isinstance(message, Sleep):
                 self._sleepers.receive(rank, message)

@@ -17,7 +17,7 @@ from emucoll.harness.runtime.script.lines import describe_line, name_caller, nam
 from emucoll.harness.runtime.script.messages import (
     CONNECT_OP,
     MESSAGE_OPS,
-    Call,
+    CollectiveCall,
     Failed,
     Stack,
     Trust,
@@ -34,13 +34,22 @@ class ScriptStopped(Exception):
     """Ends a run. Each subclass words one cause."""
 
     def __init__(
-        self, error: RunError, exit_code: int, ranks: Iterable[int] = (), doubt: str | None = None
+        self,
+        error: RunError,
+        exit_code: int,
+        ranks: Iterable[int] = (),
+        undecided_reason: str | None = None,
     ) -> None:
-        """The answers that `ranks` have read may have caused the failure. `doubt` is another way in
-        which the emulation may have caused it.
+        """The answers that `ranks` have read may have caused the failure. `undecided_reason` is
+        another way in which the emulation may have caused it.
         """
         super().__init__(error.what)
-        self._error, self._exit_code, self._ranks, self._doubt = error, exit_code, [*ranks], doubt
+        self._error, self._exit_code, self._ranks, self._undecided_reason = (
+            error,
+            exit_code,
+            [*ranks],
+            undecided_reason,
+        )
         self._advice: str | None = None
 
     def _read_trust(self, recording: Recording) -> Trust:
@@ -48,29 +57,34 @@ class ScriptStopped(Exception):
 
     def explain(self, recording: Recording) -> tuple[RunError, int]:
         """Return the error and the exit code. The script is blamed only if nothing else can be."""
-        doubt, trust = self._doubt, recording.final_trust(self._read_trust(recording))
-        if self._exit_code != WRONG or (doubt is None and trust == Trust.EXACT):
+        undecided_reason, trust = (
+            self._undecided_reason,
+            recording.final_trust(self._read_trust(recording)),
+        )
+        if self._exit_code != WRONG or (undecided_reason is None and trust == Trust.EXACT):
             return self._error, self._exit_code
-        inexact = _inexact_events(recording, self._ranks) if doubt is None else []
-        if doubt is None:
+        inexact = _inexact_events(recording, self._ranks) if undecided_reason is None else []
+        if undecided_reason is None:
             kind = "guessed" if trust == Trust.GUESSED else "fitted"
             place = f", such as that at {name_caller(inexact[-1].stack)}" if inexact else ""
-            doubt = f"The script had read a {kind} answer{place}, which may be wrong."
+            undecided_reason = f"The script had read a {kind} answer{place}, which may be wrong."
         what = f"emucoll cannot tell whether the script is at fault. {self._error.what}"
         advice = self._advice or _advise_settling_run(recording, inexact)
-        error = replace(self._error, code=ErrorCode.UNDECIDED, what=what, cause=doubt, next=advice)
+        error = replace(
+            self._error, code=ErrorCode.UNDECIDED, what=what, cause=undecided_reason, next=advice
+        )
         return error, UNDECIDED
 
-    def add_doubt(self, doubt: str, advice: str | None = None) -> None:
+    def add_undecided_reason(self, undecided_reason: str, advice: str | None = None) -> None:
         """Note a way in which the emulation may have caused the failure. One with its own `advice`
         takes the place of others.
         """
-        if advice is not None or self._doubt is None:
-            self._doubt, self._advice = doubt, advice
+        if advice is not None or self._undecided_reason is None:
+            self._undecided_reason, self._advice = undecided_reason, advice
 
     def error_if_answers_hold(self) -> RunError | None:
         """Return the script's error, unless something but an inexact answer may be its cause."""
-        return self._error if self._exit_code == WRONG and self._doubt is None else None
+        return self._error if self._exit_code == WRONG and self._undecided_reason is None else None
 
 
 def _inexact_events(recording: Recording, ranks: Iterable[int]) -> list[Event]:
@@ -96,12 +110,12 @@ def _advise_settling_run(recording: Recording, inexact: list[Event]) -> str:
     return (
         f"Try -np {_SMALL_JOB} --real all, where all answers are exact. If the script fails there "
         f"too, it is at fault. If it does not, it may still fail among {recording.nranks:,} ranks. "
-        "To settle that, let it compute the doubtful answer for all ranks itself, and run it again "
-        "at this size."
+        "To settle that, let it compute the uncertain answer for all ranks itself, and run it "
+        "again at this size."
     )
 
 
-def _describe_call(call: Call) -> str:
+def _describe_call(call: CollectiveCall) -> str:
     details = [call.signature] if call.signature and call.label == call.op else []
     if call.peer is not None:
         details.append(f"{'peer' if call.op in MESSAGE_OPS else 'root'} {call.peer}")
@@ -159,10 +173,12 @@ class RankFailed(ScriptStopped):
         elif failed.overflow is not None:
             cause = f"The result of the reduction at {name_caller(failed.overflow)} has overflowed."
             error = replace(error, cause=cause)
-        doubt = failed.doubt
+        undecided_reason = failed.undecided_reason
         if failed.placeholder_read is not None:
-            doubt = describe_placeholder_read(failed.placeholder_read)
-        super().__init__(error, WRONG if failed.blame == "script" else USAGE, [rank], doubt)
+            undecided_reason = describe_placeholder_read(failed.placeholder_read)
+        super().__init__(
+            error, WRONG if failed.blame == "script" else USAGE, [rank], undecided_reason
+        )
         self.rank, self.failed = rank, failed
 
     def _read_trust(self, recording: Recording) -> Trust:
@@ -182,10 +198,12 @@ class RankFailed(ScriptStopped):
         if exit_code == UNDECIDED and self.failed.placeholder_read is not None:
             advice = "To have its values computed, use a smaller model or smaller tensors."
             return replace(error, next=advice), exit_code
-        is_best_reason = exit_code == WRONG or (self._doubt is None and "[Errno" in error.what)
+        is_best_reason = exit_code == WRONG or (
+            self._undecided_reason is None and "[Errno" in error.what
+        )
         if not (is_best_reason and self.may_come_from_late_start(recording)):
             return error, exit_code
-        self._doubt = (
+        self._undecided_reason = (
             f"Rank {self.rank} started late, so the other ranks may have changed files before it "
             "had passed the barriers."
         )
@@ -279,9 +297,9 @@ class Disagreement(ScriptStopped):
     def __init__(
         self,
         first_rank: int,
-        first: Call,
+        first: CollectiveCall,
         rank: int,
-        call: Call,
+        call: CollectiveCall,
         cause: str = "All members of a group must call the same collectives in the same order.",
     ) -> None:
         (a, call_a), (b, call_b) = sorted([(first_rank, first), (rank, call)], key=lambda x: x[0])
@@ -299,7 +317,7 @@ class Disagreement(ScriptStopped):
         super().__init__(error, WRONG, [a, b])
 
 
-def _subject(call: Call) -> str:
+def _subject(call: CollectiveCall) -> str:
     if call.op == CONNECT_OP:
         return "a group"
     return "a message" if call.op in MESSAGE_OPS else "a collective"
@@ -324,7 +342,7 @@ class MissedSplit(ScriptStopped):
 class MissingRank(ScriptStopped):
     """A rank has ended although another one waits for it."""
 
-    def __init__(self, waiting: int, call: Call, ended: int) -> None:
+    def __init__(self, waiting: int, call: CollectiveCall, ended: int) -> None:
         error = RunError(
             code=ErrorCode.COLLECTIVE_MISMATCH,
             what=f"The ranks disagree about {_subject(call)}. Rank {waiting} calls "
@@ -338,7 +356,7 @@ class MissingRank(ScriptStopped):
 class Unanswerable(ScriptStopped):
     """An object has to come from a rank that cannot run."""
 
-    def __init__(self, rank: int, call: Call, source: int) -> None:
+    def __init__(self, rank: int, call: CollectiveCall, source: int) -> None:
         error = RunError(
             code=ErrorCode.UNDECIDED,
             what=f"emucoll cannot tell what rank {rank} receives in {_describe_call(call)}.",
@@ -352,7 +370,9 @@ class Unanswerable(ScriptStopped):
 class Deadlock(ScriptStopped):
     """All real ranks wait for each other."""
 
-    def __init__(self, waits: Mapping[int, tuple[Call, list[int]]], is_ring: bool = False) -> None:
+    def __init__(
+        self, waits: Mapping[int, tuple[CollectiveCall, list[int]]], is_ring: bool = False
+    ) -> None:
         """`waits` has each rank's call, and the real ranks that it waits for. In a ring, the absent
         ranks wait in the same way.
         """
@@ -375,14 +395,16 @@ class Deadlock(ScriptStopped):
             cause=cause,
             rank=min(waits),
         )
-        doubt = None
+        undecided_reason = None
         if any(call.is_async for call in calls):
-            doubt = "emucoll finishes an asynchronous collective before the script can go on."
+            undecided_reason = (
+                "emucoll finishes an asynchronous collective before the script can go on."
+            )
         if not is_ring and not all(missing for _, missing in waits.values()):
-            doubt = (
+            undecided_reason = (
                 "A rank receives from any source, and the absent ranks send nothing by themselves."
             )
-        super().__init__(error, WRONG, waits, doubt)
+        super().__init__(error, WRONG, waits, undecided_reason)
 
 
 class EndlessPolling(ScriptStopped):
@@ -395,8 +417,10 @@ class EndlessPolling(ScriptStopped):
             f"{format_duration(slept_s)}.",
             rank=rank,
         )
-        doubt = "It may wait for a rank that does not run, or for something outside the job."
-        super().__init__(error, WRONG, [rank], doubt)
+        undecided_reason = (
+            "It may wait for a rank that does not run, or for something outside the job."
+        )
+        super().__init__(error, WRONG, [rank], undecided_reason)
 
 
 class EndlessWait(ScriptStopped):
@@ -409,8 +433,10 @@ class EndlessWait(ScriptStopped):
             "the answer.",
             rank=rank,
         )
-        doubt = "It may wait for a rank that does not run, or for something outside the job."
-        super().__init__(error, WRONG, [rank], doubt)
+        undecided_reason = (
+            "It may wait for a rank that does not run, or for something outside the job."
+        )
+        super().__init__(error, WRONG, [rank], undecided_reason)
 
 
 class DeadlinePassed(ScriptStopped):

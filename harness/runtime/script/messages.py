@@ -100,7 +100,7 @@ class LayerSpec(NamedTuple):
     confinement: Confinement = Confinement()
 
 
-class Job(NamedTuple):
+class JobSettings(NamedTuple):
     """What all ranks of a run have in common."""
 
     script: str
@@ -203,7 +203,7 @@ class Request:
 
 
 @dataclass(kw_only=True)
-class Call(Request):
+class CollectiveCall(Request):
     """A collective, a `send` or a `recv`. A function such as `broadcast_object_list` makes several
     calls, which have the same `label` and `event`. A message is first posted, and is repeated when
     the script waits for it.
@@ -461,7 +461,7 @@ class Failed:
     traceback: list[str]
     trust: Trust
     """That of the least reliable answer that the rank has read."""
-    doubt: str | None = None
+    undecided_reason: str | None = None
     """Another reason why the emulation may have caused the failure."""
     groups: dict[KindKey, CreatedGroups] = field(default_factory=dict)
     is_refusal: bool = False
@@ -492,4 +492,4 @@ class Reap(NamedTuple):
     pid: int
 
 
-Message: TypeAlias = Joined | Call | Grew | StoreRequest | Sleep | Finished | Failed
+Message: TypeAlias = Joined | CollectiveCall | Grew | StoreRequest | Sleep | Finished | Failed

@@ -26,7 +26,7 @@ from emucoll.harness.runtime.script.messages import (
     LINE_BYTES,
     Fork,
     Frame,
-    Job,
+    JobSettings,
     Reap,
     Stack,
 )
@@ -115,7 +115,7 @@ class _Interpreter:
     """A process that has imported PyTorch. The ranks that it forks have its hash seed."""
 
     def __init__(
-        self, job: Job, folder: str, hash_seed: int | None, namespace: Namespace | None
+        self, job: JobSettings, folder: str, hash_seed: int | None, namespace: Namespace | None
     ) -> None:
         self._errors = create_memory_file("errors")
         variables = {"OMP_NUM_THREADS": "1", **os.environ, **_VARIABLES}
@@ -176,7 +176,7 @@ class ForkServer:
     fitted rules need not hold for it, so a gathered set does not turn an answer into a guess.
     """
 
-    def __init__(self, job: Job, namespace: Namespace | None = None) -> None:
+    def __init__(self, job: JobSettings, namespace: Namespace | None = None) -> None:
         self.job, self._namespace = job, namespace
         self.ranks: dict[int, RankProcess] = {}
         is_short = len(os.fsencode(tempfile.gettempdir())) <= _LONGEST_SOCKET_PARENT

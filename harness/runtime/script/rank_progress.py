@@ -4,7 +4,7 @@ from collections import defaultdict
 
 from emucoll.harness.formatting import name_some, pluralize
 from emucoll.harness.runtime.script.lines import describe_caller, own_location
-from emucoll.harness.runtime.script.messages import Call, Request, Sleep
+from emucoll.harness.runtime.script.messages import CollectiveCall, Request, Sleep
 from emucoll.harness.runtime.script.roster import Roster
 
 _MAX_PLACES, _MAX_NAMED_RANKS = 3, 3
@@ -43,7 +43,7 @@ def _describe_place(roster: Roster, rank: int, latest_line: str) -> str:
 
 
 def _describe_wait(request: Request) -> str:
-    if isinstance(request, Call):
+    if isinstance(request, CollectiveCall):
         return f"waiting in {request.label}"
     if isinstance(request, Sleep):
         return "sleeping"

@@ -58,7 +58,7 @@ from emucoll.harness.runtime.script.failure import (
 )
 from emucoll.harness.runtime.script.fit.population import JobShape
 from emucoll.harness.runtime.script.import_cache import CACHE_VARIABLE, INPUTS_JOURNAL
-from emucoll.harness.runtime.script.messages import Job, LayerSpec
+from emucoll.harness.runtime.script.messages import JobSettings, LayerSpec
 from emucoll.harness.runtime.script.processes import ForkServer
 from emucoll.harness.runtime.script.recording import Recording
 from emucoll.harness.runtime.script.result import build_result
@@ -213,7 +213,9 @@ def _attempt_until_settled(
         if is_same_place and before and not before.is_late and later.rank != earlier.stopped.rank:
             return earlier  # this rank had got past that place, before there were any files
         if not is_same_place:
-            later.add_doubt("The script ran twice, and may have met the files of its first run.")
+            later.add_undecided_reason(
+                "The script ran twice, and may have met the files of its first run."
+            )
     return outcome
 
 
@@ -224,9 +226,9 @@ def _choose_hash_seeds(seed: int, count: int) -> tuple[int, ...]:
     return tuple((seed + index) % 2**32 for index in range(count))
 
 
-def _make_job(spec: Spec, began_at: float, layer: LayerSpec, locates_memory: bool) -> Job:
+def _make_job(spec: Spec, began_at: float, layer: LayerSpec, locates_memory: bool) -> JobSettings:
     assert spec.script and spec.cluster and isinstance(spec.ranks_per_host, int)
-    return Job(
+    return JobSettings(
         script=spec.script,
         arguments=spec.script_args,
         until=spec.until,
@@ -242,7 +244,7 @@ def _make_job(spec: Spec, began_at: float, layer: LayerSpec, locates_memory: boo
 
 def _attempt(
     spec: Spec,
-    job: Job,
+    job: JobSettings,
     ranks: dict[int, str],
     numbers: tuple[int, ...],
     layer: Layer,
@@ -266,7 +268,7 @@ def _attempt(
     if paths := layer.exposed.opened_while_outdated():
         outdated = OutdatedFilesOpened([*map(shorten, paths)])
         stopped = stopped or outdated
-        stopped.add_doubt(outdated.cause, outdated.advice)
+        stopped.add_undecided_reason(outdated.cause, outdated.advice)
     return Outcome(recording, stopped)
 
 
@@ -283,7 +285,7 @@ def _consider_confinement(
     given = without_system_paths(r.path for r in layer.journal.records() if r.kind == "given")
     limit = limit or explain_read_only(given, layer.confinement) or find_full_disk(layer.folder)
     if limit is not None:
-        stopped.add_doubt(limit, OVERLAY_ADVICE)
+        stopped.add_undecided_reason(limit, OVERLAY_ADVICE)
     return stopped
 
 

@@ -31,7 +31,7 @@ _Key: TypeAlias = tuple[str, str]
 _Question: TypeAlias = tuple[Stack, str, str, tuple[str, ...]]
 """The place, the operation, the store and the keys of a request."""
 _MAX_REPEATS = 1000
-"""A rank that gets the same doubtful answer so often, while nothing else happens, will not stop
+"""A rank that gets the same uncertain answer so often, while nothing else happens, will not stop
 asking. PyTorch's barrier asks 180 times within its longest default timeout.
 """
 

@@ -33,7 +33,7 @@ _brief.maxlist = 3
 
 
 @dataclass(slots=True, eq=False)
-class Call:
+class HistoryEntry:
     """One call, which may not have ended yet."""
 
     rank: int
@@ -59,23 +59,25 @@ class CallHistory:
     """
 
     def __init__(self) -> None:
-        self._calls: dict[Call, None] = {}
+        self._calls: dict[HistoryEntry, None] = {}
         self._counts: Counter[tuple[int, str]] = Counter()
-        self._polls: defaultdict[object, dict[object, Call]] = defaultdict(dict)
+        self._polls: defaultdict[object, dict[object, HistoryEntry]] = defaultdict(dict)
 
     @property
-    def calls(self) -> list[Call]:
+    def calls(self) -> list[HistoryEntry]:
         """The calls in the order in which they began."""
         return list(self._calls)
 
-    def add(self, process: EmulatedProcess, site: CallSite, arguments: tuple[object, ...]) -> Call:
+    def add(
+        self, process: EmulatedProcess, site: CallSite, arguments: tuple[object, ...]
+    ) -> HistoryEntry:
         """Record a call that the running thread is about to make."""
         rank = process.rank
         name = name_call(site)
         self._counts[rank.rank, name] += 1
         nth = self._counts[rank.rank, name]
         handles_sigterm = process.handles_sigterm and process.end is None
-        call = Call(
+        call = HistoryEntry(
             rank.rank,
             process.restarts,
             rank.clock.now(),
@@ -88,11 +90,11 @@ class CallHistory:
         self._calls[call] = None
         return call
 
-    def begin(self, call: Call, now_s: float) -> None:
+    def begin(self, call: HistoryEntry, now_s: float) -> None:
         """Note that no fault has kept the rank from making a call."""
         call.at_s, call.outcome = now_s, _WAITING
 
-    def end(self, call: Call, now_s: float, outcome: object) -> None:
+    def end(self, call: HistoryEntry, now_s: float, outcome: object) -> None:
         """Record what a call of the running thread has returned or raised."""
         call.at_s = now_s
         if isinstance(outcome, BaseException):
@@ -116,7 +118,7 @@ class CallHistory:
 
     def last_calls(self) -> list[RecentCall]:
         """Return the last calls of each rank, in the order of time."""
-        by_rank: defaultdict[int, list[Call]] = defaultdict(list)
+        by_rank: defaultdict[int, list[HistoryEntry]] = defaultdict(list)
         for call in self._calls:
             is_rest_of_write = call.site.operation == "half-write" and call.has_ended
             if call.site.operation != SLEEP and not is_rest_of_write:
@@ -126,7 +128,7 @@ class CallHistory:
         return [_describe(call) for call in sorted(last, key=lambda call: call.at_s)]
 
 
-def _most_telling(calls: list[Call], count: int) -> list[Call]:
+def _most_telling(calls: list[HistoryEntry], count: int) -> list[HistoryEntry]:
     """Return a rank's last call at each line, and then its other last calls. A loop of heartbeats
     before a hang would otherwise push out the recovery that went wrong.
     """
@@ -141,7 +143,7 @@ def locate(site: CallSite) -> str:
     return f"{short_path(site.code.co_filename)}:{site.line}"
 
 
-def _describe(call: Call) -> RecentCall:
+def _describe(call: HistoryEntry) -> RecentCall:
     outcome = str(call.outcome)
     if call.has_ended:
         outcome = "returned" if call.outcome is None else f"returned {_show(call.outcome)}"

@@ -25,11 +25,11 @@ from emucoll.harness.runtime.ranks.state import (
 )
 from emucoll.harness.runtime.simulation.ring_check import VirtualRingCheck
 from emucoll.harness.runtime.state_machine import (
+    Failure,
     HarnessFailure,
     RankFailure,
     Rejection,
     Stage,
-    Trouble,
 )
 from emucoll.harness.spec.faults import STORE_HOST, HostDead, HostSlow, Outage
 from emucoll.harness.spec.group_plan import group_phase_name
@@ -317,21 +317,21 @@ class SimulatedCluster:
         try:
             await server
         except EmucollError as error:
-            if self.outcome.trouble is None:
+            if self.outcome.failure is None:
                 self.fail(HarnessFailure(f"the {name} failed: {error}"))
 
     def before_fault(self) -> None:
         """Called just before a fault stops a process of a program."""
 
-    def fail(self, trouble: Trouble) -> None:
-        """End the run with this trouble."""
-        self.outcome.trouble = trouble
+    def fail(self, failure: Failure) -> None:
+        """End the run with this failure."""
+        self.outcome.failure = failure
         if not self._failed.done():
             self._failed.set_result(None)
 
     def rank_failed(self, rank: Rank, error: BaseException) -> None:
         """End the run with the exception that a rank raised, unless the run has failed already."""
-        if self.outcome.trouble is None:
+        if self.outcome.failure is None:
             # The logs and dumps that --leave writes show how far every rank had come.
             if self.spec.leave is not None:
                 self.outcome.waiting[WORKER] = waiting_ranks(self.ranks, self.trace, self.totals)
@@ -340,7 +340,7 @@ class SimulatedCluster:
     def check_ring(self, rank: Rank, job: Job, ring: Ring) -> None:
         """End the run if a rank that has formed is not connected to its neighbours in `job`."""
         error = self._ring_check.find_mistake(rank, job, ring, self.name_of)
-        if error is not None and self.outcome.trouble is None:
+        if error is not None and self.outcome.failure is None:
             self.fail(Rejection(error, WRONG))
 
     def note_formed(self, count: int = 1) -> None:

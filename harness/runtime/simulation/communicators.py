@@ -23,7 +23,7 @@ from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.skew import LateRanks
 from emucoll.plans.local import Extent
 from emucoll.plans.steps import Barrier
-from emucoll.sim.rounds import play, wires
+from emucoll.sim.rounds import simulate_rounds, wires
 from emucoll.sim.store_queue import Integers
 
 
@@ -145,7 +145,9 @@ class Communicators:
         costs = self._setting.costs
         latencies = wires(self._setting.hosts, costs)
         starts_s = np.zeros(n)  # all ranks begin at once
-        simulated = play(schedule, schedule.rounds(n), SPLIT_INFO_BYTES, starts_s, costs, latencies)
+        simulated = simulate_rounds(
+            schedule, schedule.rounds(n), SPLIT_INFO_BYTES, starts_s, costs, latencies
+        )
         return float(simulated.finish.max())
 
     def prepare(self, extent: Extent, hosts: Hosts) -> Communicator:
@@ -189,11 +191,11 @@ class Communicators:
             job, last_s = replace(job, spec=spec), max(late_s.values())
         simulator = VirtualRun(job, replace(self._setting, hosts=hosts))
         outcome = simulator.run()
-        if isinstance(outcome.trouble, Interruption):
+        if isinstance(outcome.failure, Interruption):
             raise KeyboardInterrupt
-        if outcome.trouble is not None or outcome.formation_s is None:
+        if outcome.failure is not None or outcome.formation_s is None:
             raise HarnessError(
-                f"the simulation of a group of {len(hosts):,} ranks failed: {outcome.trouble}"
+                f"the simulation of a group of {len(hosts):,} ranks failed: {outcome.failure}"
             )
         if has_roots:
             formation_s = outcome.formation_s - last_s

@@ -34,13 +34,13 @@ class LimitWatch:
             cluster.loop.end_at(self._store_timeout_s, self._check_store_calls)
 
     def _fail(self, error: RunError) -> None:
-        if self._cluster.outcome.trouble is None:
+        if self._cluster.outcome.failure is None:
             self._cluster.fail(LimitReached(error))
 
     def _fail_for_descriptors(self, network: VirtualNetwork) -> None:
         """End the run because a process needs one descriptor more than it may have."""
         cluster = self._cluster
-        if cluster.outcome.trouble is not None:
+        if cluster.outcome.failure is not None:
             return
         name, is_rank = cluster.name_of(network.number), network.number < cluster.spec.nranks
         who = "the store" if name == "store" else name

@@ -46,7 +46,7 @@ from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, Lookup
 from emucoll.rank import Job, Rank, Ring
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.path import Path, PathOfRank
-from emucoll.sim.rounds import Stretch, Times, play, stretches_of, wires
+from emucoll.sim.rounds import Stretch, Times, simulate_rounds, stretches_of, wires
 from emucoll.sim.sleep import Sleeper, sleep_until
 from emucoll.spans import NO_PEER
 from emucoll.trace import Trace
@@ -417,7 +417,7 @@ class VectorizedInitialization(Initialization):
         if key not in self._stretches_cache:
             self._stretches_cache[key] = stretches_of(gather.formulas, n, rounds)
         wiring = wires(cluster.setting.hosts[list(members)], costs) if members else cluster.wiring
-        result = play(
+        result = simulate_rounds(
             gather.formulas,
             rounds,
             gather.record_bytes,

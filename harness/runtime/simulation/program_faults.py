@@ -206,7 +206,7 @@ class ProgramFaults:
 
     def _has_ended(self) -> bool:
         cluster = self._cluster
-        return cluster.done == cluster.spec.nranks or cluster.outcome.trouble is not None
+        return cluster.done == cluster.spec.nranks or cluster.outcome.failure is not None
 
     def _ranks_of(self, fault: Outage | RankCrash | HostDead) -> range:
         hosts = self._cluster.spec.host_map
@@ -250,9 +250,9 @@ class ProgramFaults:
         recovery, cluster = self.recovery, self._cluster
         recovery.crashed_ranks.sort()
         recovery.shared_globals = self._program.assigned_globals()
-        if cluster.outcome.trouble is None and recovery.faults:
+        if cluster.outcome.failure is None and recovery.faults:
             recovery.seconds = cluster.loop.now - recovery.faults[-1].at_s
-        elif cluster.outcome.trouble is not None and self.history is not None:
+        elif cluster.outcome.failure is not None and self.history is not None:
             recovery.last_calls = self.history.last_calls()
 
 

@@ -290,7 +290,7 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     warnings = [warning for warning in result.warnings if warning.code not in about_this_machine]
     result.warnings = [*warnings, *_warn_of_late_faults(spec, result)]
     add_full_queues(result, simulator.full_queues())
-    if not isinstance(simulator.outcome.trouble, LimitReached):
+    if not isinstance(simulator.outcome.failure, LimitReached):
         blame_full_queue(result)
         name_retry_settings(result, simulator)
     work = result.work

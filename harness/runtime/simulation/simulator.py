@@ -49,10 +49,10 @@ from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
 from emucoll.harness.runtime.simulation.vectorized_path import last_rank
 from emucoll.harness.runtime.state_machine import (
     DeadlineMissed,
+    Failure,
     Interruption,
     RankFailure,
     Standstill,
-    Trouble,
 )
 from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.faults import RankCrash
@@ -132,13 +132,13 @@ class VirtualRun(SimulatedCluster):
                 runner.close()
         return self.outcome
 
-    def fail(self, trouble: Trouble) -> None:
+    def fail(self, failure: Failure) -> None:
         """See SimulatedCluster."""
         self._note_shared_globals()
-        super().fail(trouble)
+        super().fail(failure)
 
     def _note_shared_globals(self) -> None:
-        if self.outcome.trouble is None and self._program is not None and self.spec.nranks > 1:
+        if self.outcome.failure is None and self._program is not None and self.spec.nranks > 1:
             self.outcome.shared_globals = self._program.assigned_globals()
 
     def _runs_users_code(self) -> bool:
@@ -191,7 +191,7 @@ class VirtualRun(SimulatedCluster):
     def _judge_program(self, faults: ProgramFaults) -> None:
         """Check what the ranks have returned, unless the run has failed already."""
         assert self._program is not None
-        if self.outcome.trouble is None:
+        if self.outcome.failure is None:
             missed = [fault for waiting in faults.waiting_for_calls.values() for fault in waiting]
             with nullcontext() if self.files is None else self.files.shown_outside_of_ranks():
                 rejection = judge_returns(self._program.returned, self.spec.invariant, missed)
@@ -330,12 +330,12 @@ class VirtualRun(SimulatedCluster):
         ranks wait.
         """
         stop_if_out_of_memory(error)
-        is_first = self.outcome.trouble is None
+        is_first = self.outcome.failure is None
         super().rank_failed(rank, error)
-        trouble = self.outcome.trouble
-        if is_first and isinstance(trouble, RankFailure) and self._program is not None:
+        failure = self.outcome.failure
+        if is_first and isinstance(failure, RankFailure) and self._program is not None:
             self.outcome.stacks = {}
-            if is_timeout(trouble.report):
+            if is_timeout(failure.report):
                 self._record_stacks_and_keys()
 
     def _crash(self, rank: Rank) -> None:
@@ -379,16 +379,16 @@ class VirtualRun(SimulatedCluster):
 
     def _miss_deadline(self) -> None:
         """End the run because its deadline has passed."""
-        if self.outcome.trouble is None:
+        if self.outcome.failure is None:
             self._record_who_waits()
             self.fail(DeadlineMissed(self.outcome.stage))
 
     def _note_standstill(self, error: Deadlock) -> None:
         """End the run because no event is left that could wake a waiting rank."""
-        if self.outcome.trouble is None:
+        if self.outcome.failure is None:
             self._record_who_waits()
             self._note_shared_globals()
-            self.outcome.trouble = Standstill(error.at_s)
+            self.outcome.failure = Standstill(error.at_s)
             if self.program_faults is not None:
                 self.program_faults.conclude()
 

@@ -218,7 +218,7 @@ class Controller(Supervisor):
         self.outcome.rejected_connections = self._site.rpc.rejected_connections
 
     def _is_interrupted_or_host_lost(self) -> bool:
-        return isinstance(self.state.trouble, Interruption | HostLoss)
+        return isinstance(self.state.failure, Interruption | HostLoss)
 
     # -- messages, exits and signals
 
@@ -323,7 +323,7 @@ class Controller(Supervisor):
                 self._on_output(message.line)
             case messages.RankFailed():
                 has_timed_out = self._resolved.workload.makes_own_calls and is_timeout(message)
-                if has_timed_out and not self.state.trouble:
+                if has_timed_out and not self.state.failure:
                     self.stack_poll.start()  # the answers come while further failures are awaited
                 self._handle_event(RankFailure(name, message))
             case messages.LimitExceeded():
@@ -365,7 +365,7 @@ class Controller(Supervisor):
             self.outcome.stage = self.state.stage
         for instruction in self.state.handle(event):
             self._carry_out(instruction)
-        self.outcome.trouble = self.state.trouble
+        self.outcome.failure = self.state.failure
 
     def _carry_out(self, instruction: Instruction) -> None:
         """Carry out one instruction of the state machine."""

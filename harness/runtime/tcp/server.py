@@ -105,7 +105,7 @@ class Server:
                 TcpClock(),
                 setup.handshake_s,
                 self._kill_self_if_due,  # is given the number of clients at each new one
-                is_stranger=self._clients.is_unexpected,
+                is_unexpected=self._clients.is_unexpected,
             )
             self._store_listener = self._network.listen(STORE_BACKLOG)
             self._clients.watch(self._store_listener)
@@ -321,7 +321,9 @@ class Server:
             compiled_requests=0 if self._compiled_store is None else self._compiled_store.requests,
             unexpected_clients=list(unexpected),
             unexpected_client_count=unexpected.in_all,
-            unexpected_client_requests=0 if self._store is None else self._store.stranger_requests,
+            unexpected_client_requests=0
+            if self._store is None
+            else self._store.unexpected_requests,
         )
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ from emucoll.harness.runtime.rpc.messages import RootStall
 from emucoll.net.base import Channel
 from emucoll.net.tcp import TcpChannel, TcpListener
 from emucoll.servers.root import RootServer
-from emucoll.trace import Strangers
+from emucoll.trace import DroppedConnections
 
 _MAX_UNEXPECTED_CHANNELS = 1000
 """How many connections of unexpected clients that have sent nothing yet are remembered. Most of
@@ -29,7 +29,7 @@ class ServerClients:
         """The latest connections from addresses of no worker that have sent nothing yet. The dict
         serves as an ordered set.
         """
-        self.unexpected_addresses = Strangers()
+        self.unexpected_addresses = DroppedConnections()
         """The addresses of unexpected clients that have sent a valid first message."""
 
     def watch(self, listener: TcpListener) -> None:

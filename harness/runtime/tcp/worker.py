@@ -402,8 +402,8 @@ class Worker:
         rank, wall = self._ranks[slot], self._trace.wall
         # The rank's own time begins after its wait for admission and its start skew.
         began = self._began_at + wall[self._admission_phase][slot] + wall[self._skew_phase][slot]
-        # `excused_s` is how much too late this busy process woke the rank from an intended sleep.
-        self._totals_s[rank.slot] = self._clock.now() - began - rank.excused_s
+        # `overslept_s` is how much too late this busy process woke the rank from an intended sleep.
+        self._totals_s[rank.slot] = self._clock.now() - began - rank.overslept_s
         self._finished_count += 1
         if self._finished_count < self._own_rank_count:
             return

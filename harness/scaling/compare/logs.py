@@ -14,8 +14,8 @@ from emucoll.harness.diagnosis.diagnose.schema import DiagnoseResult, FileRead
 from emucoll.harness.diagnosis.diagnose.verdict import diagnose_files
 from emucoll.harness.diagnosis.init_analysis.collector import Logs
 from emucoll.harness.diagnosis.init_analysis.naming import format_versions, join_sentences
-from emucoll.harness.diagnosis.init_analysis.problems import summarize_troubles
-from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, TroubleKind
+from emucoll.harness.diagnosis.init_analysis.problems import summarize_problems
+from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, ProblemKind
 from emucoll.harness.diagnosis.nccl_logs.files import BINARY
 from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning
@@ -40,8 +40,8 @@ _NCCL_NAME_PREFIX = "nccl-"
 """The beginning of the names of formations and plans that use a root, as NCCL does."""
 _FIRST_RELEASE_WITH_TIMES = (2, 22)
 """The first NCCL release that prints timings."""
-_FATAL_TROUBLES: tuple[TroubleKind, ...] = ("failed", "rank-twice", "sizes-differ", "hang")
-"""The kinds of troubles that keep an initialization from ending."""
+_FATAL_PROBLEMS: tuple[ProblemKind, ...] = ("failed", "rank-twice", "sizes-differ", "hang")
+"""The kinds of problems that keep an initialization from ending."""
 
 
 def compare_logs(operands: LogOperands) -> CompareResult:
@@ -90,8 +90,8 @@ def _describe_logs(
         warnings=warnings,
         error=error,
         operands=_describe_operands(operands, logs),
-        summary=summarize_troubles(logs.troubles, logs.communicators, logs.folded),
-        troubles=logs.troubles,
+        summary=summarize_problems(logs.problems, logs.communicators, logs.folded),
+        troubles=logs.problems,
         rows=[] if run is None else [row for comm in matching for row in compare_phases(run, comm)],
         saturated=None if run is None else run.saturated,
         files=logs.files[:MAX_FILES],
@@ -131,7 +131,7 @@ def _compare_two_jobs(result: CompareResult, operands: LogOperands, logs: Logs) 
     first_candidate_log = is_of_base.index(False)
     result.rows, result.ranks = compare_jobs(logs.matched, first_candidate_log)
     if result.ranks:
-        result.troubles = label_by_job(logs.troubles, logs.matched, first_candidate_log)
+        result.troubles = label_by_job(logs.problems, logs.matched, first_candidate_log)
     return bool(result.ranks)
 
 
@@ -251,7 +251,7 @@ def _all_inits_completed(logs: Logs) -> bool:
     """Return whether every initialization completed, as far as the logs show it."""
     return (
         bool(logs.communicators)
-        and not any(trouble.kind in _FATAL_TROUBLES for trouble in logs.troubles)
+        and not any(problem.kind in _FATAL_PROBLEMS for problem in logs.problems)
         and all(comm.nranks is not None and not comm.incomplete for comm in logs.communicators)
     )
 
@@ -277,9 +277,9 @@ def _no_timings_error(logs: Logs) -> RunError:
     if torn := sum(file.torn for file in logs.files):
         evidence += f" They have {pluralize(torn, 'garbled line')}."
     if damaged := sum(file.damaged for file in logs.files):
-        evidence += f" They have {pluralize(damaged, 'timings line')} with doubtful numbers."
-    # The troubles are sorted, the worst first.
-    if logs.troubles and (worst := logs.troubles[0]).kind in _FATAL_TROUBLES:
+        evidence += f" They have {pluralize(damaged, 'timings line')} with uncertain numbers."
+    # The problems are sorted, the worst first.
+    if logs.problems and (worst := logs.problems[0]).kind in _FATAL_PROBLEMS:
         evidence = (
             "There is no timings line, which NCCL prints at the end of an initialization. "
             f"{evidence}"

@@ -7,7 +7,7 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 
 from emucoll.harness.diagnosis.diagnose.schema import Culprit, Outcome, SourceLine
-from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogFile, Trouble
+from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogFile, Problem
 from emucoll.harness.results.program_lines import LineChange
 from emucoll.harness.results.schema import Document, Kind
 
@@ -122,7 +122,7 @@ class CompareResult(Document, kw_only=True, tag="emucoll.compare/1"):
     """A summary of what the logs show. It is None when runs are compared."""
     diagnosis: Diagnosis | None = None
     """The diagnosis of the job. It is None unless the files belong to a single job."""
-    troubles: list[Trouble] = msgspec.field(default_factory=list)
+    troubles: list[Problem] = msgspec.field(default_factory=list)
     """The problems that the logs show, the worst first."""
     rows: list[Row] = msgspec.field(default_factory=list)
     """The metrics that were compared."""

@@ -9,7 +9,7 @@ from statistics import fmean
 from msgspec.structs import replace
 
 from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, Member
-from emucoll.harness.diagnosis.init_analysis.schema import Trouble
+from emucoll.harness.diagnosis.init_analysis.schema import Problem
 from emucoll.harness.diagnosis.nccl_logs.records import INIT_RESOLUTION_S
 from emucoll.harness.scaling.compare.phase_rows import TOLERANCE
 from emucoll.harness.scaling.compare.schema import RankRow, Row, Verdict
@@ -44,21 +44,21 @@ def compare_jobs(
 
 
 def label_by_job(
-    troubles: Iterable[Trouble], communicators: Sequence[Communicator], first_candidate_log: int
-) -> list[Trouble]:
+    problems: Iterable[Problem], communicators: Sequence[Communicator], first_candidate_log: int
+) -> list[Problem]:
     """Return the problems in two jobs' logs, each with its job named in its text: the candidate's
     first, then those of no communicator, then the base's. Log files from the index
     `first_candidate_log` on are the candidate's.
     """
-    by_role: dict[str | None, list[Trouble]] = {"candidate": [], None: [], "base": []}
-    for trouble in troubles:
-        if trouble.communicator is None:
-            by_role[None].append(trouble)
+    by_role: dict[str | None, list[Problem]] = {"candidate": [], None: [], "base": []}
+    for problem in problems:
+        if problem.communicator is None:
+            by_role[None].append(problem)
             continue
-        roles = _roles(communicators[trouble.communicator], first_candidate_log)
+        roles = _roles(communicators[problem.communicator], first_candidate_log)
         role = "candidate" if "candidate" in roles else "base"
-        by_role[role].append(replace(trouble, what=f"{trouble.what} This happened in the {role}."))
-    return [trouble for labelled in by_role.values() for trouble in labelled]
+        by_role[role].append(replace(problem, what=f"{problem.what} This happened in the {role}."))
+    return [problem for labelled in by_role.values() for problem in labelled]
 
 
 def _roles(communicator: Communicator, first_candidate_log: int) -> set[str]:

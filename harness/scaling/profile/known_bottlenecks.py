@@ -14,7 +14,7 @@ from emucoll.harness.spec.run import Spec
 from emucoll.plans.local import RING_CHECK_BITMAP
 from emucoll.plans.steps import Gather, Plan
 from emucoll.programs.program import PROGRAM
-from emucoll.servers.store_state import TOLD_KEYS
+from emucoll.servers.store_state import REPORTED_KEYS
 
 
 def gather_phase_names(plan: Plan) -> dict[str, str]:
@@ -228,7 +228,8 @@ MIN_POLLS_PER_RANK = 3.0
 
 def bottleneck_of_keys(requests: Sequence[int], nranks: int) -> Bottleneck | None:
     """Classify a store's load from the number of requests for each of its hottest keys, the hottest
-    first. The store reports at most TOLD_KEYS keys. Returns None if no key was read by all ranks.
+    first. The store reports at most REPORTED_KEYS keys. Returns None if all ranks have read no
+    key in common.
     """
     # The rank that wrote a key need not read it.
     readers = nranks - 1
@@ -238,7 +239,7 @@ def bottleneck_of_keys(requests: Sequence[int], nranks: int) -> Bottleneck | Non
     if read_by_all[0] >= MIN_POLLS_PER_RANK * nranks:
         return POLLED_KEY
     # If every key that the store can report was read by all, there are probably more of them.
-    return MANY_KEYS if len(read_by_all) >= TOLD_KEYS else HOT_KEY
+    return MANY_KEYS if len(read_by_all) >= REPORTED_KEYS else HOT_KEY
 
 
 def bottleneck_of_line(

@@ -70,7 +70,7 @@ class SimulationFailed(RunFailed):
 
     @classmethod
     def of(cls, spec: Spec, outcome: Outcome) -> Self:
-        """Return the failure of a run that had trouble. Its error names the size."""
+        """Return the failure of a run that did not finish. Its error names the size."""
         return cls.with_error(spec, *explain_failure(spec, outcome))
 
     @classmethod
@@ -169,7 +169,7 @@ def simulate_breakdown(
         # The trace calls `moved` whenever a rank changes its phase.
         run.trace.moved = partial(_record_location, locations, run.trace.moved)
     outcome = run.run()
-    if outcome.trouble is not None:
+    if outcome.failure is not None:
         raise SimulationFailed.of(run.spec, outcome)
     assert run.last_done is not None
     # The CPU of one server of each role. All roots share a process, which reports their sum.

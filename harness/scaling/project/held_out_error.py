@@ -99,7 +99,7 @@ def find_evidence(spec: ProjectSpec) -> ModelEvidence:
     parts = list(
         dict.fromkeys(stand_ins[part] if part in unchecked else part for part in stand_ins)
     )
-    trusted = [result for result in results if _describe_doubt(result) is None]
+    trusted = [result for result in results if _why_untrusted(result) is None]
     trusted_parts = [part for part in parts if _evidence_points(part, trusted)]
     warnings = [
         warning
@@ -120,7 +120,7 @@ def find_evidence(spec: ProjectSpec) -> ModelEvidence:
         warnings.append(RunWarning(code="validation-borrowed", text=text))
     evidence = []
     for part in parts:
-        # A doubtful validation counts only for a part that no trusted one has checked.
+        # An uncertain validation counts only for a part that no trusted one has checked.
         points = _evidence_points(part, trusted) or _evidence_points(part, results)
         evidence.append(
             Evidence(
@@ -164,7 +164,7 @@ def _evidence_points(part: str, results: Sequence[ValidateResult]) -> list[Valid
     ]
 
 
-def _describe_doubt(result: ValidateResult) -> str | None:
+def _why_untrusted(result: ValidateResult) -> str | None:
     """Return how a validation ended if its measurements cannot be trusted, and otherwise None."""
     # `decided` is False if the machine was too busy to judge the model. It takes precedence over
     # `ok`, which is also False if the result merely could not be saved.
@@ -179,22 +179,22 @@ def _describe_doubt(result: ValidateResult) -> str | None:
 def _validation_warning(
     name: str, result: ValidateResult, parts: Sequence[str], trusted_parts: Sequence[str]
 ) -> RunWarning | None:
-    """Warn if the user's validation `name` is doubtful, or checks none of `parts`. `trusted_parts`
+    """Warn if the user's validation `name` is uncertain, or checks none of `parts`. `trusted_parts`
     are those for which a trustworthy validation exists.
     """
-    doubt = _describe_doubt(result)
+    why_untrusted = _why_untrusted(result)
     checked = [part for part in parts if _evidence_points(part, [result])]
-    if doubt is None and checked:
+    if why_untrusted is None and checked:
         return None
-    # A doubtful validation is used for the parts that no trusted one checks, and else ignored.
+    # An uncertain validation is used for the parts that no trusted one checks, and else ignored.
     if unsupported := [part for part in checked if part not in trusted_parts]:
         text = (
-            f"The validation {name} {doubt}, and no other validation covers "
+            f"The validation {name} {why_untrusted}, and no other validation covers "
             f"{join_words(unsupported)}. Do not rely on the held-out error until `emucoll "
             "validate` has ended with exit code 0."
         )
         return RunWarning(code="validation-undecided", text=text)
-    reason = doubt or f"has no latency-bound run of {' or '.join(parts)}"
+    reason = why_untrusted or f"has no latency-bound run of {' or '.join(parts)}"
     text = f"The validation {name} {reason}, so it is not used."
     return RunWarning(code="validation-unused", text=text)
 

@@ -101,7 +101,7 @@ def find_failures(
     `by_size` has its simulations so far, and `make_task` makes that of another size. Searching may
     simulate `searched_ranks` more ranks in all.
     """
-    job = _Job(spec, cluster, by_size, make_task, max(searched_ranks, MIN_SEARCHED_RANKS))
+    job = _ProjectedJob(spec, cluster, by_size, make_task, max(searched_ranks, MIN_SEARCHED_RANKS))
     limits = [*job.descriptors(), *job.store_timeout(), *job.retries(), *job.rendezvous()]
     limits += job.overflow()
     limits = [limit for limit in limits if limit.size.n <= MAX_SIMULATED_RANKS]
@@ -136,7 +136,7 @@ def failure_warnings(spec: ProjectSpec, failures: list[Failure]) -> list[RunWarn
     ]
 
 
-class _Job:
+class _ProjectedJob:
     """The first plan of a projection, with its groups, at any size."""
 
     def __init__(

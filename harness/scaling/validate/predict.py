@@ -131,9 +131,9 @@ def count_operations(spec: Spec) -> Counts:
     )
     run = VirtualRun(resolve(virtual), setting)
     outcome = run.run()
-    if isinstance(outcome.trouble, Interruption):
+    if isinstance(outcome.failure, Interruption):
         raise KeyboardInterrupt
-    if outcome.trouble is not None or outcome.formation_s is None:
+    if outcome.failure is not None or outcome.formation_s is None:
         raise HarnessError(f"the simulation of {spec.formation} failed")
     counters = [network.counters for network in run.networks]
     gathered = _allgather_traffic(run.resolved)

@@ -85,8 +85,8 @@ def _verdict(result: ValidateResult) -> list[Statement]:
     )
     if result.decided is not False or (error := result.error) is None:
         return statements
-    doubt = " ".join(as_sentence(text) for text in (error.what, error.next) if text)
-    return [Statement("UNCLEAR", doubt, is_failure=True), *statements]
+    undecided_reason = " ".join(as_sentence(text) for text in (error.what, error.next) if text)
+    return [Statement("UNCLEAR", undecided_reason, is_failure=True), *statements]
 
 
 def _describe_errors(points: Sequence[ValidatedPoint]) -> str:

@@ -104,13 +104,15 @@ def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None)
     if stored is not None and (difference := stored.describe_difference(environment)) is not None:
         warnings.append(RunWarning(code="other-machine", text=difference))
     # Runs on a machine that was too busy can neither confirm nor refute the model.
-    doubts = [warning.text for warning in warnings if warning.code in ("busy", "not-latency-bound")]
+    undecided_reasons = [
+        warning.text for warning in warnings if warning.code in ("busy", "not-latency-bound")
+    ]
     error = None
-    if doubts:
+    if undecided_reasons:
         error = RunError(
             code=ErrorCode.TOO_NOISY,
             what="the machine was too busy to tell how accurate the model is",
-            evidence=" ".join(doubts),
+            evidence=" ".join(undecided_reasons),
             next="validate again when nothing else is running",
         )
     return ValidateResult(

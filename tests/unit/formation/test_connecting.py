@@ -202,7 +202,7 @@ def test_a_store_staggers_nobody() -> None:
     assert FORMATIONS["tcpstore"].stagger_s(98_303, 98_304, 0, 1.0) == 0.0
 
 
-# Strangers --------------------------------------------------------------------------------------
+# Dropped connections -----------------------------------------------------------------------------
 
 STRANGERS = {
     "wrong magic": pack_hello(MAGIC ^ 1, SocketType.BOOTSTRAP),

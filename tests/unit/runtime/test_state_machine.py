@@ -1,4 +1,4 @@
-"""The run's state machine: every transition, every trouble, every late word."""
+"""The run's state machine: every transition, every failure, every late word."""
 
 import pytest
 from hypothesis import given
@@ -13,6 +13,7 @@ from emucoll.harness.runtime.state_machine import (
     DeadlineReached,
     Event,
     Failure,
+    FailureEvent,
     HarnessFailure,
     Instruction,
     Interrupted,
@@ -26,7 +27,6 @@ from emucoll.harness.runtime.state_machine import (
     Stage,
     Standstill,
     TimeUp,
-    Trouble,
     UsageMistake,
 )
 
@@ -76,7 +76,7 @@ def test_a_run_by_the_book() -> None:
             assert machine.stage is stage, f"{processes[-1]} has not said it yet"
         assert machine.handle(event(processes[-1])) == todo
     assert machine.stage is Stage.DONE
-    assert machine.trouble is None
+    assert machine.failure is None
 
 
 def test_ranks_are_brought_up_again_as_often_as_asked() -> None:
@@ -138,7 +138,7 @@ def test_without_a_server_there_is_nothing_to_close() -> None:
     assert machine.stage is Stage.DONE
 
 
-# Trouble ----------------------------------------------------------------------------------------
+# Failure ----------------------------------------------------------------------------------------
 
 
 def rank_failure(kind: str, rank: int = 0) -> RankFailure:
@@ -151,7 +151,7 @@ def rank_failure(kind: str, rank: int = 0) -> RankFailure:
 CLOSED = rank_failure("closed")
 LOST = ProcessLoss("worker 1", -9, "")
 MISTAKE = UsageMistake("no such library")
-FAILURES: list[Failure] = [
+FAILURES: list[FailureEvent] = [
     *map(rank_failure, ("closed", "network", "protocol", "raised")),
     HarnessFailure("the store failed"),
     LOST,
@@ -161,15 +161,15 @@ FAILURES: list[Failure] = [
 
 @pytest.mark.parametrize("stage", RUNNING)
 @pytest.mark.parametrize("failure", FAILURES)
-def test_a_failure_waits_for_one_that_explains_it(stage: Stage, failure: Failure) -> None:
+def test_a_failure_waits_for_one_that_explains_it(stage: Stage, failure: FailureEvent) -> None:
     machine = at(stage)
     assert machine.handle(failure) == [Instruction.WAIT_GRACE]
     assert machine.stage is Stage.DIAGNOSING
     assert machine.handle(TimeUp()) == END
-    assert machine.trouble == failure
+    assert machine.failure == failure
 
 
-ANY_FAILURE: st.SearchStrategy[Failure] = st.one_of(
+ANY_FAILURE: st.SearchStrategy[FailureEvent] = st.one_of(
     st.builds(
         rank_failure, st.sampled_from(["closed", "network", "protocol", "raised"]), st.integers()
     ),
@@ -180,16 +180,16 @@ ANY_FAILURE: st.SearchStrategy[Failure] = st.one_of(
 
 @pytest.mark.ci
 @given(st.lists(ANY_FAILURE, min_size=1))
-def test_the_heaviest_is_blamed_and_the_first_of_equals(failures: list[Failure]) -> None:
+def test_the_heaviest_is_blamed_and_the_first_of_equals(failures: list[FailureEvent]) -> None:
     machine = at(Stage.GATHERING)
     for failure in failures:
         machine.handle(failure)
     assert machine.handle(TimeUp()) == END
-    assert machine.trouble is max(failures, key=lambda failure: failure.weight.value)
+    assert machine.failure is max(failures, key=lambda failure: failure.weight.value)
 
 
 @pytest.mark.parametrize(
-    ("trouble", "weight"),
+    ("failure", "weight"),
     [
         (rank_failure("closed"), BlameWeight.CONNECTION_LOST),
         (rank_failure("network"), BlameWeight.NETWORK),
@@ -203,8 +203,8 @@ def test_the_heaviest_is_blamed_and_the_first_of_equals(failures: list[Failure])
         (Interruption(Stage.FORMING), BlameWeight.INTERRUPTED),
     ],
 )
-def test_the_weight_of_each_trouble(trouble: Trouble, weight: BlameWeight) -> None:
-    assert trouble.weight is weight
+def test_the_weight_of_each_failure(failure: Failure, weight: BlameWeight) -> None:
+    assert failure.weight is weight
 
 
 def test_the_weights_rank_causes_above_consequences() -> None:
@@ -224,17 +224,17 @@ def test_the_users_mistake_ends_it_at_once(stage: Stage) -> None:
     machine = at(stage)
     machine.handle(CLOSED)
     assert machine.handle(MISTAKE) == END
-    assert machine.trouble == MISTAKE
+    assert machine.failure == MISTAKE
 
 
 @pytest.mark.parametrize("stage", RUNNING)
-@pytest.mark.parametrize("troubled", [False, True])
-def test_an_interrupt_ends_it_at_once_whatever_else_failed(stage: Stage, troubled: bool) -> None:
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_an_interrupt_ends_it_at_once_whatever_else_failed(stage: Stage, has_failed: bool) -> None:
     machine = at(stage)
-    if troubled:
+    if has_failed:
         machine.handle(LOST)
     assert machine.handle(Interrupted()) == END
-    assert machine.trouble == Interruption(stage if not troubled else Stage.DIAGNOSING)
+    assert machine.failure == Interruption(stage if not has_failed else Stage.DIAGNOSING)
     assert machine.handle(Interrupted()) == []
 
 
@@ -247,7 +247,7 @@ def test_the_deadline_asks_whom_the_ranks_wait_for(stage: Stage) -> None:
     awaited = next(event for reached, event, *_ in STEPS if reached is stage)
     machine.handle(awaited("worker 0"))
     assert machine.handle(DeadlineReached()) == [Instruction.DUMP, Instruction.WAIT_DUMP]
-    assert machine.trouble == DeadlineMissed(stage)
+    assert machine.failure == DeadlineMissed(stage)
     assert machine.handle(Reported("worker 1")) == [], "worker 0 has not told yet"
     assert machine.handle(Reported("worker 1")) == []
     assert machine.handle(Reported("worker 0")) == END
@@ -264,17 +264,17 @@ def test_the_wait_for_dumps_times_out() -> None:
 def test_the_deadline_ends_what_has_no_running_ranks(stage: Stage) -> None:
     machine = at(stage)
     assert machine.handle(DeadlineReached()) == END
-    assert machine.trouble == DeadlineMissed(stage)
+    assert machine.failure == DeadlineMissed(stage)
 
 
 def test_a_failure_after_the_deadline_may_explain_it() -> None:
     machine = at(Stage.GATHERING)
     machine.handle(DeadlineReached())
     assert machine.handle(CLOSED) == []
-    assert machine.trouble == DeadlineMissed(Stage.GATHERING)
+    assert machine.failure == DeadlineMissed(Stage.GATHERING)
     assert machine.handle(LOST) == []
     assert machine.handle(TimeUp()) == END
-    assert machine.trouble == LOST
+    assert machine.failure == LOST
 
 
 def test_a_deadline_in_the_grace_changes_nothing() -> None:
@@ -282,7 +282,7 @@ def test_a_deadline_in_the_grace_changes_nothing() -> None:
     machine.handle(CLOSED)
     assert machine.handle(DeadlineReached()) == []
     assert machine.handle(TimeUp()) == END
-    assert machine.trouble == CLOSED
+    assert machine.failure == CLOSED
 
 
 # Whatever happens -------------------------------------------------------------------------------

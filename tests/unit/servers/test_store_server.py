@@ -331,7 +331,7 @@ async def test_an_unexpected_client_is_dropped_and_the_rest_go_on(
 async def test_an_unexpected_client_is_served_and_counted_separately(world: World) -> None:
     counts: list[int] = []
     strangers = iter((False, True, False))
-    server = StoreServer(world.clock, 10.0, counts.append, is_stranger=lambda _: next(strangers))
+    server = StoreServer(world.clock, 10.0, counts.append, is_unexpected=lambda _: next(strangers))
     network, listener = world.network(), world.network().listen()
     serving = asyncio.create_task(server.serve(listener))
     try:
@@ -341,7 +341,7 @@ async def test_an_unexpected_client_is_served_and_counted_separately(world: Worl
         await stranger.send(set_request(b"k", b"v") + ping(2))
         assert await stranger.recv(4) == echo(2)
         assert await store.value(b"k") == b"v"
-        assert (server.stranger_requests, server.state.requests) == (4, 9)
+        assert (server.unexpected_requests, server.state.requests) == (4, 9)
         assert (counts, server.validated, server.dropped) == ([1, 2], 2, [])
     finally:
         serving.cancel()

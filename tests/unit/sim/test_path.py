@@ -160,7 +160,7 @@ def recorded_run(spec: Spec, cluster_name: str, n: int) -> tuple[VirtualRun, Pat
     path = Path()
     setting = find_cluster(cluster_name, n).setting(sequential_hosts(n, 8))
     run = VirtualRun(resolve(spec), setting, path)
-    assert run.run().trouble is None
+    assert run.run().failure is None
     return run, path
 
 
@@ -188,7 +188,7 @@ def test_rounds_and_events_give_a_plan_the_same_critical_path(plan: str, in_roun
         setting = cluster.setting(sequential_hosts(n, 8))
     path = Path()
     run = VirtualRun(resolve(make_run_spec(plan, n, asked, cluster)), setting, path)
-    assert run.run().trouble is None
+    assert run.run().failure is None
     found, end = blame(run, path)
     assert end == pytest.approx(max(run.totals), rel=1e-12)
     by_phase: Counter[str] = Counter()

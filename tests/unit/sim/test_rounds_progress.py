@@ -6,7 +6,7 @@ import pytest
 from emucoll.collectives import ALLGATHERS
 from emucoll.sim import rounds
 from emucoll.sim.cost import Costs
-from emucoll.sim.rounds import Noise, play, wires
+from emucoll.sim.rounds import Noise, simulate_rounds, wires
 
 N = 200
 COSTS = Costs(latency_s=50e-6, send_s=5e-6, recv_s=5e-6)
@@ -26,9 +26,9 @@ def test_every_round_is_reported(monkeypatch: pytest.MonkeyPatch, name: str, noi
     schedule, reported = ALLGATHERS[name], []
     count = schedule.rounds(N)
     wiring, starts = wires(np.arange(N) // 8, COSTS), np.linspace(0, 1e-3, N)
-    alone = play(schedule, count, 28, starts, COSTS, wiring, noise() if noisy else None)
+    alone = simulate_rounds(schedule, count, 28, starts, COSTS, wiring, noise() if noisy else None)
     monkeypatch.setattr(rounds, "_MAX_MESSAGES_PER_CALL", 10 * N)
-    watched = play(
+    watched = simulate_rounds(
         schedule,
         count,
         28,

@@ -11,7 +11,7 @@ from emucoll.collectives import ALLGATHERS
 from emucoll.collectives.rings import Ring
 from emucoll.sim import rounds
 from emucoll.sim.cost import Costs
-from emucoll.sim.rounds import Noise, Times, play, stretches_of, wires
+from emucoll.sim.rounds import Noise, Times, simulate_rounds, stretches_of, wires
 from emucoll.sim.steady import Band, Hop, band, predict
 from tests.cases import covering_pairs
 
@@ -132,7 +132,7 @@ def test_most_rounds_of_a_bidirectional_ring_are_skipped(
     whole = schedule.rounds(n)
 
     def finish(noise: Noise | None) -> Times:
-        return play(schedule, whole, 120, starts, costs, wiring, noise, slow).finish
+        return simulate_rounds(schedule, whole, 120, starts, costs, wiring, noise, slow).finish
 
     fast = finish(None)
     hardly = counts["rounds"]

@@ -6,10 +6,12 @@ import heapq
 import random
 
 from emucoll.training.isolation import Isolation
-from emucoll.training.model import Job
+from emucoll.training.model import TrainingJob
 
 
-def live(job: Job, isolation: Isolation, interval_s: float, length_s: float, seed: int) -> float:
+def live(
+    job: TrainingJob, isolation: Isolation, interval_s: float, length_s: float, seed: int
+) -> float:
     """The share of time that was kept."""
     chance = random.Random(seed)
     replicas = isolation.replicas

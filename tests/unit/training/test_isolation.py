@@ -19,10 +19,10 @@ from emucoll.training.isolation import (
     isolated_young_interval_s,
     split,
 )
-from emucoll.training.model import Job, best_interval_s, effective, first_order
+from emucoll.training.model import TrainingJob, best_interval_s, effective, first_order
 from tests.unit.training.naive import live
 
-PAPER = Job(mtbf_s=18 * 60, restart_s=600)
+PAPER = TrainingJob(mtbf_s=18 * 60, restart_s=600)
 TWELVE = Isolation(replicas=12, stall_s=180)
 
 
@@ -43,7 +43,7 @@ def test_the_paper_goes_from_44_to_80_percent() -> None:
 def test_the_formula_agrees_with_a_simulated_job(
     replicas: int, share: float, stall: float, mtbf: float
 ) -> None:
-    job = Job(mtbf_s=mtbf, write_s=12, detection_s=60, restart_s=300, init_s=240)
+    job = TrainingJob(mtbf_s=mtbf, write_s=12, detection_s=60, restart_s=300, init_s=240)
     isolation = Isolation(replicas=replicas, stall_s=stall, confined_share=share)
     interval = isolated_best_interval_s(job, isolation)
     lived = live(job, isolation, interval, 60_000 * mtbf, seed=3)
@@ -52,7 +52,7 @@ def test_the_formula_agrees_with_a_simulated_job(
 
 def test_two_replicas_that_are_often_out_are_rated_too_low() -> None:
     """After both were out, both start anew; the closed form has them as they are in the mean."""
-    job = Job(mtbf_s=1082, write_s=12, detection_s=60, restart_s=300, init_s=240)
+    job = TrainingJob(mtbf_s=1082, write_s=12, detection_s=60, restart_s=300, init_s=240)
     isolation = Isolation(replicas=2, stall_s=180)
     interval = isolated_best_interval_s(job, isolation)
     lived = live(job, isolation, interval, 60_000 * 1082, seed=3)
@@ -62,7 +62,7 @@ def test_two_replicas_that_are_often_out_are_rated_too_low() -> None:
 
 def test_nothing_confined_is_no_isolation() -> None:
     isolation = Isolation(replicas=12, stall_s=180, confined_share=0.0)
-    job = Job(mtbf_s=1082, write_s=12, restart_s=600)
+    job = TrainingJob(mtbf_s=1082, write_s=12, restart_s=600)
     assert isolated_best_interval_s(job, isolation) == best_interval_s(1082, 12)
     assert isolated_effective(job, isolation, 100) == effective(job, 100)
     assert isolated_first_order(job, isolation, 100) == first_order(job, 100)
@@ -75,20 +75,20 @@ def test_a_stall_as_long_as_the_recovery_leaves_nothing_degraded() -> None:
 
 
 def test_a_replica_may_initialize_faster_than_the_job() -> None:
-    job = Job(mtbf_s=1082, init_s=265)
+    job = TrainingJob(mtbf_s=1082, init_s=265)
     fast = Isolation(replicas=12, init_s=15)
     assert (fast.out_s(job), TWELVE.out_s(job)) == (15, 265)
     assert isolated_effective(job, fast, 0.0) > isolated_effective(job, Isolation(replicas=12), 0.0)
 
 
 def test_checkpoints_are_written_once_a_day_at_least() -> None:
-    job = Job(mtbf_s=1082, write_s=12, restart_s=600)
+    job = TrainingJob(mtbf_s=1082, write_s=12, restart_s=600)
     assert isolated_best_interval_s(job, TWELVE) == LONGEST_INTERVAL_S
     assert isolated_young_interval_s(job, TWELVE) == LONGEST_INTERVAL_S
 
 
 def test_a_job_that_never_fails_loses_writes_alone() -> None:
-    job = Job(mtbf_s=math.inf, write_s=10, restart_s=600)
+    job = TrainingJob(mtbf_s=math.inf, write_s=10, restart_s=600)
     assert isolated_effective(job, TWELVE, 90) == pytest.approx(0.9)
 
 
@@ -102,7 +102,7 @@ def test_a_job_that_never_fails_loses_writes_alone() -> None:
 def test_parts_add_up_and_more_replicas_lose_less(
     mtbf: float, replicas: int, stall: float, share: float, interval: float
 ) -> None:
-    job = Job(mtbf_s=mtbf, write_s=12, detection_s=60, restart_s=275, init_s=265)
+    job = TrainingJob(mtbf_s=mtbf, write_s=12, detection_s=60, restart_s=275, init_s=265)
     isolation = Isolation(replicas=replicas, stall_s=stall, confined_share=share)
     shares = astuple(isolated_parts(job, isolation, interval))
     assert sum(shares) == pytest.approx(1.0, abs=1e-9)

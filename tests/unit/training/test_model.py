@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.training.model import (
-    Job,
+    TrainingJob,
     best_interval_s,
     daly_period_s,
     effective,
@@ -22,7 +22,7 @@ from emucoll.training.rates import mtbf_s, nodes_of
 
 TIMES = st.floats(0, 1e5)
 JOBS = st.builds(
-    Job,
+    TrainingJob,
     mtbf_s=st.floats(10, 1e8),
     write_s=TIMES,
     detection_s=TIMES,
@@ -45,7 +45,7 @@ def test_the_periods_of_aupy_et_al(
     mtbf: float, young: int, daly: int, refined: int, printed: int, efficiency: float
 ) -> None:
     """Table 2 of 2013: C = R = 600 s, D = 60 s. Its printed optima are up to 0.11 % off ours."""
-    job = Job(mtbf_s=mtbf, write_s=600, detection_s=60, restart_s=600)
+    job = TrainingJob(mtbf_s=mtbf, write_s=600, detection_s=60, restart_s=600)
     assert round(young_period_s(mtbf, 600)) == young
     assert round(daly_period_s(job)) == daly
     assert refined_period_s(job) == pytest.approx(refined, abs=0.5)
@@ -66,7 +66,7 @@ def test_the_first_order_of_kokolis_et_al(
     n: int, rate: float, write_min: float, interval_min: float, printed: float
 ) -> None:
     """Version 2, with u0 of 5 min."""
-    job = Job(mtbf_s=mtbf_s(nodes_of(n, 8), rate), write_s=write_min * 60, restart_s=300)
+    job = TrainingJob(mtbf_s=mtbf_s(nodes_of(n, 8), rate), write_s=write_min * 60, restart_s=300)
     interval = young_interval_s(job.mtbf_s, job.write_s)
     assert interval / 60 == pytest.approx(interval_min, rel=0.007)
     assert round(first_order(job, interval), 3) == printed
@@ -74,8 +74,8 @@ def test_the_first_order_of_kokolis_et_al(
 
 def test_llama_3_meets_its_90_percent_with_a_write_of_10_s_and_not_of_5_min() -> None:
     mtbf = mtbf_s(nodes_of(16384, 8), 3.79)
-    short = Job(mtbf_s=mtbf, write_s=10, restart_s=600)
-    long = Job(mtbf_s=mtbf, write_s=300, restart_s=300)
+    short = TrainingJob(mtbf_s=mtbf, write_s=10, restart_s=600)
+    long = TrainingJob(mtbf_s=mtbf, write_s=300, restart_s=300)
     assert round(first_order(short, young_interval_s(mtbf, 10)), 3) == 0.906
     assert round(effective(short, best_interval_s(mtbf, 10)), 3) == 0.908
     assert round(first_order(long, young_interval_s(mtbf, 300)), 3) == 0.768
@@ -83,7 +83,7 @@ def test_llama_3_meets_its_90_percent_with_a_write_of_10_s_and_not_of_5_min() ->
 
 
 def test_stops_of_10_minutes_18_minutes_apart_leave_8_of_18() -> None:
-    job = Job(mtbf_s=18 * 60, restart_s=600)
+    job = TrainingJob(mtbf_s=18 * 60, restart_s=600)
     assert first_order(job, 0.0) == pytest.approx(8 / 18, rel=1e-15)
     # What strikes within a restart costs no whole restart more: the exact form is higher.
     assert effective(job, 0.0) == pytest.approx(math.exp(-10 / 18), rel=1e-15)
@@ -92,7 +92,7 @@ def test_stops_of_10_minutes_18_minutes_apart_leave_8_of_18() -> None:
 @pytest.mark.parametrize(("lost", "gap"), [(0.1, 0.005), (0.3, 0.047), (0.48, 0.18)])
 def test_how_far_the_first_order_is_off(lost: float, gap: float) -> None:
     """Lost: (u0 + interval / 2) / mtbf. It is off by more where that is restart than by rework."""
-    restart, rework = Job(mtbf_s=1.0, restart_s=lost), Job(mtbf_s=1.0)
+    restart, rework = TrainingJob(mtbf_s=1.0, restart_s=lost), TrainingJob(mtbf_s=1.0)
     most = effective(restart, 0.0) / first_order(restart, 0.0) - 1
     least = effective(rework, 2 * lost) / first_order(rework, 2 * lost) - 1
     assert first_order(restart, 0.0) == pytest.approx(first_order(rework, 2 * lost))
@@ -101,7 +101,7 @@ def test_how_far_the_first_order_is_off(lost: float, gap: float) -> None:
 
 
 @given(job=JOBS, interval=st.floats(1, 1e6))
-def test_parts_are_shares_that_add_up_to_one(job: Job, interval: float) -> None:
+def test_parts_are_shares_that_add_up_to_one(job: TrainingJob, interval: float) -> None:
     shares = astuple(parts(job, interval))
     assert sum(shares) == pytest.approx(1.0, abs=1e-9)
     assert all(-1e-12 <= share <= 1 + 1e-12 for share in shares)
@@ -109,13 +109,13 @@ def test_parts_are_shares_that_add_up_to_one(job: Job, interval: float) -> None:
 
 
 @given(job=JOBS, factor=st.floats(0.5, 2.0))
-def test_no_interval_is_better_than_the_best(job: Job, factor: float) -> None:
+def test_no_interval_is_better_than_the_best(job: TrainingJob, factor: float) -> None:
     best = best_interval_s(job.mtbf_s, job.write_s)
     assert effective(job, best) >= effective(job, best * factor) * (1 - 1e-9)
 
 
 @given(job=JOBS, name=st.sampled_from(["write_s", "detection_s", "restart_s", "init_s"]))
-def test_what_takes_longer_never_helps(job: Job, name: str) -> None:
+def test_what_takes_longer_never_helps(job: TrainingJob, name: str) -> None:
     slower = replace(job, **{name: getattr(job, name) + 60})
     assert effective(slower, 600) <= effective(job, 600)
     often = replace(job, mtbf_s=job.mtbf_s / 2)
@@ -130,7 +130,7 @@ def test_the_best_interval_solves_its_equation(mtbf: float, write: float) -> Non
 
 
 def test_where_failures_are_rare_all_optima_are_youngs() -> None:
-    job = Job(mtbf_s=1e10, write_s=1.0, restart_s=60)
+    job = TrainingJob(mtbf_s=1e10, write_s=1.0, restart_s=60)
     young = young_period_s(job.mtbf_s, 1.0)
     refined = refined_period_s(job)
     assert refined is not None
@@ -139,15 +139,15 @@ def test_where_failures_are_rare_all_optima_are_youngs() -> None:
 
 
 def test_limits() -> None:
-    never = Job(mtbf_s=math.inf, write_s=10, restart_s=600)
+    never = TrainingJob(mtbf_s=math.inf, write_s=10, restart_s=600)
     assert best_interval_s(math.inf, 10) == math.inf
     assert effective(never, math.inf) == 1.0
     assert effective(never, 90) == pytest.approx(0.9)
     assert first_order(never, 90) == pytest.approx(0.9)
-    often = Job(mtbf_s=1e-6, write_s=10, restart_s=600)
+    often = TrainingJob(mtbf_s=1e-6, write_s=10, restart_s=600)
     assert effective(often, 100) == 0.0
-    assert effective(Job(mtbf_s=100, write_s=10), math.inf) == 0.0
-    assert effective(Job(mtbf_s=100, write_s=10), 0.0) == 0.0
-    assert effective(Job(mtbf_s=100), 0.0) == 1.0
+    assert effective(TrainingJob(mtbf_s=100, write_s=10), math.inf) == 0.0
+    assert effective(TrainingJob(mtbf_s=100, write_s=10), 0.0) == 0.0
+    assert effective(TrainingJob(mtbf_s=100), 0.0) == 1.0
     assert best_interval_s(100, 0.0) == 0.0
-    assert refined_period_s(Job(mtbf_s=100, write_s=1, restart_s=200)) is None
+    assert refined_period_s(TrainingJob(mtbf_s=100, write_s=1, restart_s=200)) is None

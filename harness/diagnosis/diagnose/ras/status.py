@@ -94,7 +94,7 @@ class RasStatus:
         return self._analysis.events()
 
     @property
-    def reports_trouble(self) -> bool:
+    def reports_problem(self) -> bool:
         """Whether RAS reports anything that rules out calling the job healthy."""
         history = self._analysis.history
         harmless = {"MISMATCH"} if history.has_advanced else set()

@@ -14,13 +14,13 @@ MAX_LINES = 3
 
 @dataclass
 class Suspects:
-    """Those of whom RAS reports the same trouble, in any number of communicators."""
+    """Those of whom RAS reports the same problem, in any number of communicators."""
 
     kind: Kind
     cause: str | None
     certain: bool
     phase: str = ""
-    """The first communicator in which the trouble shows."""
+    """The first communicator in which the problem shows."""
     detail: str = ""
     """What RAS reports there, such as the counts."""
     ranks: set[int] = field(default_factory=set)

@@ -106,11 +106,11 @@ def _blame_first(failures: list[Event], evidence: Evidence) -> Iterator[Finding]
     may_be_victim = first[0].recognized is None and _SOUNDS_LIKE_WAIT.search(first[0].what)
     # The process that crashed of a signal need not be the one that printed the exception.
     crashed = [event for event in first if event.exit_code and first[0].work]
-    is_in_doubt = bool(rivals or is_after_timeout or may_be_victim or crashed)
+    is_uncertain = bool(rivals or is_after_timeout or may_be_victim or crashed)
     if not finding.ranks and any(event.launcher for event in first):
-        yield _blame_launcher(finding, first, is_in_doubt)
+        yield _blame_launcher(finding, first, is_uncertain)
     else:
-        yield from _widen(finding._replace(certain=is_proven and not is_in_doubt), first, evidence)
+        yield from _widen(finding._replace(certain=is_proven and not is_uncertain), first, evidence)
     if crashed:
         yield remark(f"The launcher reports for {describe_writers(crashed)}: {crashed[0].what}")
     for events in others[:2]:
@@ -133,7 +133,7 @@ def _blame_first(failures: list[Event], evidence: Evidence) -> Iterator[Finding]
         yield remark(f"Another error appears {len(most):,} times ({most[0].what})")
 
 
-def _blame_launcher(finding: Finding, events: list[Event], is_in_doubt: bool) -> Finding:
+def _blame_launcher(finding: Finding, events: list[Event], is_uncertain: bool) -> Finding:
     """Return the finding as one against a launcher that could not import its own modules."""
     name = next(event.launcher for event in events if event.launcher)
     place = f" on {format_hosts(finding.hosts)}" if finding.hosts else ""
@@ -142,7 +142,7 @@ def _blame_launcher(finding: Finding, events: list[Event], is_in_doubt: bool) ->
         cause=f"failed in its own imports, before it started any rank: {finding.cause}",
         cause_is_error=False,
         evidence=f"The traceback is that of {name} itself",
-        certain=all(event.host for event in events) and not is_in_doubt,
+        certain=all(event.host for event in events) and not is_uncertain,
         is_shared=True,  # so that no other rule supplies a rank
     )
 
@@ -277,7 +277,7 @@ def _first_cause_first(causes: list[list[Event]]) -> list[list[Event]]:
     """Sort the events of different causes by how likely each was the first. Time decides where it
     can, then how well a cause explains the failure.
     """
-    # A doubtful old line, such as an Xid of another job, must not outrank a proven error.
+    # An uncertain old line, such as an Xid of another job, must not outrank a proven error.
     proven = [events for events in causes if any(event.is_confirmed for event in events)]
     timed = [events for events in proven or causes if _first_time(events) is not None]
     oldest = min(timed, key=lambda events: _first_time(events) or 0.0, default=[])
@@ -297,9 +297,9 @@ def _first_cause_first(causes: list[list[Event]]) -> list[list[Event]]:
         if is_shared and position == _UNKNOWN_POSITION and not _SOUNDS_LIKE_WAIT.search(first.what):
             position -= 2
         is_root_cause = any(event.is_first_of_host for event in events)
-        is_doubtful = not any(event.is_confirmed for event in events)
+        is_uncertain = not any(event.is_confirmed for event in events)
         is_later = _is_clearly_before(oldest, events)
-        return is_later, is_foreign, position, not is_root_cause, is_doubtful
+        return is_later, is_foreign, position, not is_root_cause, is_uncertain
 
     return sorted(causes, key=unlikeliness)
 

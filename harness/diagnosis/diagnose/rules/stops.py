@@ -11,7 +11,7 @@ from emucoll.harness.diagnosis.diagnose.rules.wording import (
     ranks_of,
 )
 
-_TROUBLES = (
+_PROBLEMS = (
     *(EventKind.FAILED, EventKind.KILLED, EventKind.MISMATCH, EventKind.STALLED),
     *(EventKind.TIMED_OUT, EventKind.LOST_PEER, EventKind.EXITED),
 )
@@ -65,13 +65,13 @@ def find_interruption(evidence: Evidence) -> Iterator[Finding]:
     # A signal to a single rank makes that rank the culprit, which other rules find.
     if not stops or (len(ranks_of(stops)) == 1 and all(stop.rank is not None for stop in stops)):
         return
-    troubles = evidence.of_kind(*_TROUBLES)
+    problems = evidence.of_kind(*_PROBLEMS)
     # Shutting down fills no GPU, and an interrupted torchrun reports no root cause.
     has_other_cause = any(
         event.is_first_of_host or (event.kind is EventKind.FAILED and event.recognized)
-        for event in troubles
+        for event in problems
     )
-    if all(map(stops[0].precedes, troubles)) and not has_other_cause:
+    if all(map(stops[0].precedes, problems)) and not has_other_cause:
         yield _about_whole_job(first_stop(evidence) or stops[0])
 
 
@@ -87,7 +87,7 @@ def find_stop(evidence: Evidence) -> Iterator[Finding]:
         if not (follows_loss or is_cleanup(stop, evidence)):
             yield finding
     # A launcher that has seen a process fail signals the others itself.
-    elif exits and not any(event.exit_code for event in evidence.of_kind(*_TROUBLES)):
+    elif exits and not any(event.exit_code for event in evidence.of_kind(*_PROBLEMS)):
         yield describe_signal(exits, evidence)
 
 

@@ -232,7 +232,7 @@ def _answered_signal(evidence: Evidence) -> Iterator[Event]:
 
 def _silent_minority(reporters: frozenset[int], evidence: Evidence) -> tuple[frozenset[int], str]:
     """Return the ranks that are not among `reporters` if they are few, and what that assumes."""
-    heard_of = (event.rank for event in evidence.events if not event.is_hearsay)
+    heard_of = (event.rank for event in evidence.events if not event.is_reported_by_peer)
     size = max(evidence.stated_size, 1 + max(rank for rank in heard_of if rank is not None))
     cleared = reporters | ranks_of(_signal_origins(evidence))
     silent_count = size - sum(rank < size for rank in cleared)
@@ -254,7 +254,7 @@ def _silent_minority(reporters: frozenset[int], evidence: Evidence) -> tuple[fro
 
 
 def _signal_origins(evidence: Evidence) -> Iterator[Event]:
-    return (event for event in evidence.of_kind(EventKind.TIMED_OUT) if event.is_hearsay)
+    return (event for event in evidence.of_kind(EventKind.TIMED_OUT) if event.is_reported_by_peer)
 
 
 def find_common_wait(evidence: Evidence) -> Iterator[Finding]:
@@ -263,12 +263,14 @@ def find_common_wait(evidence: Evidence) -> Iterator[Finding]:
         return
     waits = _reported_waits(evidence)
     reporters = ranks_of(waits)
-    hearsay = [event for event in _signal_origins(evidence) if event.rank not in reporters]
-    text = _describe_waits(waits + hearsay)
+    reported_by_peers = [
+        event for event in _signal_origins(evidence) if event.rank not in reporters
+    ]
+    text = _describe_waits(waits + reported_by_peers)
     if idle := list(_answered_signal(evidence)):
         group = (idle[0].work or Work()).group or "the group"
         text += f", while {describe_writers(idle)} had no open call in {group}"
-    finding = _finding_about_waits(Kind.TIMED_OUT, frozenset(), waits or hearsay, text)
+    finding = _finding_about_waits(Kind.TIMED_OUT, frozenset(), waits or reported_by_peers, text)
     usual = next((event for event in timeouts if event.what == finding.phase), timeouts[0])
     numbers = {event.work and event.work.number for event in waits if event.rank is not None}
     finding = finding._replace(
@@ -299,7 +301,7 @@ def _reported_waits(evidence: Evidence) -> list[Event]:
     first_by_rank: dict[int, Event] = {}
     anonymous = []
     for event in evidence.of_kind(EventKind.TIMED_OUT, EventKind.WAITS, EventKind.LOST_PEER):
-        if event.is_hearsay or (event.kind is EventKind.WAITS and event.work is None):
+        if event.is_reported_by_peer or (event.kind is EventKind.WAITS and event.work is None):
             continue
         if event.rank is None:
             anonymous.append(event)

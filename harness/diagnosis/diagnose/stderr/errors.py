@@ -140,7 +140,7 @@ class ErrorReader:
         """The writers whose last line was NCCL's `Last error:`."""
         self._chained: dict[Writer, Event] = {}
         """The exceptions during whose handling a further one is being printed."""
-        self._last_doubtful: list[Event] = []
+        self._last_uncertain: list[Event] = []
         """The last run of known errors whose tracebacks do not begin at the top of the stack."""
         self._groups: dict[Writer, TracebackGroup] = {}
         """The latest tracebacks of each writer that may be several processes."""
@@ -243,11 +243,11 @@ class ErrorReader:
             )
         # People paste only the end of a log, so a known error there is taken as fatal although its
         # traceback lacks the outermost frames.
-        doubtful = self._last_doubtful
-        if doubtful and last_line - line_number(doubtful[-1]) <= CONTINUATION_LINES:
+        uncertain = self._last_uncertain
+        if uncertain and last_line - line_number(uncertain[-1]) <= CONTINUATION_LINES:
             last_step_line = progress.steps[-1].line if progress.steps else 0
-            for event in doubtful:
-                if event.cause_key == doubtful[-1].cause_key:
+            for event in uncertain:
+                if event.cause_key == uncertain[-1].cause_key:
                     event.may_be_handled = last_step_line > line_number(event)
         return survived
 
@@ -355,8 +355,8 @@ class ErrorReader:
         if event.may_be_handled and known is not None and not prefix:
             # A process that catches an error again and again prints something else in between.
             if not (traceback and traceback.follows_error):
-                self._last_doubtful.clear()
-            self._last_doubtful.append(event)
+                self._last_uncertain.clear()
+            self._last_uncertain.append(event)
         if (earlier := self._chained.pop(writer, None)) is not None:
             event = _join_chain(earlier, event)
         self._add(message._replace(text=prefix + text), event, is_new=event is not earlier)

@@ -32,7 +32,7 @@ def explain_exits(events: list[Event], has_failed: bool) -> None:
     for event in events:
         if event.launcher:  # it explains no exit of a rank
             continue
-        if event.kind in _ERROR_KINDS and event.exit_code is None and not event.is_hearsay:
+        if event.kind in _ERROR_KINDS and event.exit_code is None and not event.is_reported_by_peer:
             errors_by_rank[event.rank].append(event)
     # A program that catches its error, as argparse does, exits with a code of its own.
     has_last_words = any(not error.seems_survived for error in errors_by_rank[None][-1:])

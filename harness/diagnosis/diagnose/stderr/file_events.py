@@ -110,7 +110,7 @@ class FileEvents:
                     by_rank[rank][short_host(ended.host)] = ended.host
         for writer, event in entries:
             hosts = by_task.get(writer.task, {}) | by_rank.get(event.rank, {})
-            if len(hosts) == 1 and event.exit_code is None and not event.is_hearsay:
+            if len(hosts) == 1 and event.exit_code is None and not event.is_reported_by_peer:
                 event.host = event.host or min(hosts.values())
 
     def _assign_rank(self, event: Event, writer: Writer) -> None:

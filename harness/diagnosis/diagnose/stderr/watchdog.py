@@ -146,7 +146,7 @@ class WatchdogReader:
             return
         if not self._signal_origins and not self._last_timeout:
             event = message.event(EventKind.TIMED_OUT, "a collective")
-            event.is_hearsay = True
+            event.is_reported_by_peer = True
             self._events.add(Writer(), event)
 
     def _note_signal_origin(self, message: Message) -> bool:
@@ -156,7 +156,7 @@ class WatchdogReader:
         if (rank := int(origin["rank"])) not in self._signal_origins:
             self._signal_origins.add(rank)
             event = message.event(EventKind.TIMED_OUT, "a collective (and raised the dump signal)")
-            event.is_hearsay = True
+            event.is_reported_by_peer = True
             self._events.add(Writer(rank=rank), event)
         return True
 
@@ -178,7 +178,7 @@ class WatchdogReader:
         work = Work(number=number, operation=report.groupdict().get("operation") or "")
         if absent:
             event = message.event(EventKind.TIMED_OUT, describe_work(work))
-            event.missing, event.is_hearsay = ranks, True
+            event.missing, event.is_reported_by_peer = ranks, True
             if not ranks:
                 event.what += (
                     f", which the subgroup's ranks [{report['ranks']}] did not join (these are "

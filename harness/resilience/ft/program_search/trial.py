@@ -36,7 +36,7 @@ from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.layer.copying import remove_tree
 from emucoll.harness.runtime.layer.mounts import can_gain_right_to_mount
 from emucoll.harness.runtime.layer.view import Confinement
-from emucoll.harness.runtime.simulation.call_history import Call
+from emucoll.harness.runtime.simulation.call_history import HistoryEntry
 from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
 from emucoll.harness.runtime.simulation.program_files import (
     error_of_confinement,
@@ -196,7 +196,7 @@ class _TrialRun(VirtualRun):
         super().__init__(resolved, setting)
         self._pipe = pipe
         self._known_modules = set(sys.modules)
-        self._calls_before_fault: set[Call] = set()
+        self._calls_before_fault: set[HistoryEntry] = set()
 
     def run_and_exit(self, trial: Trial, folder: str) -> NoReturn:
         try:
@@ -215,7 +215,7 @@ class _TrialRun(VirtualRun):
     def before_fault(self) -> None:
         self._calls_before_fault = set(self._calls())
 
-    def _calls(self) -> list[Call]:
+    def _calls(self) -> list[HistoryEntry]:
         history = self.program_faults and self.program_faults.history
         return history.calls if history else []
 
@@ -256,13 +256,13 @@ class _TrialRun(VirtualRun):
             store_owner=self._program.shared.store_owner,
             digest=hashlib.blake2b(order.encode(), digest_size=8).hexdigest(),
         )
-        if self.outcome.trouble is not None:
+        if self.outcome.failure is not None:
             outcome.error, outcome.exit_code = explain_failure(self.spec, self.outcome)
         else:
             outcome.points = self._points([c for c in calls if c not in self._calls_before_fault])
         self._exit_with(outcome)
 
-    def _points(self, calls: list[Call]) -> list[Point]:
+    def _points(self, calls: list[HistoryEntry]) -> list[Point]:
         points = [
             Point(
                 call.rank,

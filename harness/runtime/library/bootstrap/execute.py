@@ -18,7 +18,12 @@ import numpy.typing as npt
 
 from emucoll.harness.runtime.library.bootstrap import protocol
 from emucoll.harness.runtime.library.bootstrap.link import Program
-from emucoll.harness.runtime.library.bootstrap.protocol import Advance, Allocation, Ended, Job
+from emucoll.harness.runtime.library.bootstrap.protocol import (
+    Advance,
+    Allocation,
+    BootstrapJob,
+    Ended,
+)
 from emucoll.harness.runtime.library.environment import process_environment
 from emucoll.harness.runtime.library.events import ROOT, rank_name
 from emucoll.harness.runtime.library.processes import read_log
@@ -43,7 +48,7 @@ _LOG_LINE = re.compile(r"^(-?[0-9]+) (.*)$|^(.+)$", re.M)
 class Execution:
     """What one run of the program has reported."""
 
-    job: Job
+    job: BootstrapJob
     ended: Ended = field(default_factory=lambda: Ended(outcome="lost"))
     rows: npt.NDArray[np.void] = field(default_factory=lambda: np.empty(0, protocol.ROW))
     logs: dict[str, str] = field(default_factory=dict)
@@ -108,7 +113,7 @@ class Runner:
 
     def execute(
         self,
-        job: Job,
+        job: BootstrapJob,
         deadline_s: float | None = None,
         on_advance: Callable[[Advance], None] = lambda _: None,
     ) -> Execution:
@@ -148,7 +153,7 @@ class Runner:
             execution.logs = _split_log(read_log(log.fileno(), keeps_warnings=True), execution)
         return execution
 
-    def _arguments(self, job: Job) -> list[str]:
+    def _arguments(self, job: BootstrapJob) -> list[str]:
         # The cluster's limits must not fail a job that the user has not asked for.
         costs = replace(self.costs, somaxconn=NO_LIMIT) if job.is_preliminary else self.costs
         numbers = {
@@ -164,12 +169,12 @@ class Runner:
             *(f"table={table}" for table in job.tables),
         ]
 
-    def _environment(self, job: Job, topology_fd: int) -> dict[str, str]:
+    def _environment(self, job: BootstrapJob, topology_fd: int) -> dict[str, str]:
         folder, cuda_version = str(self.program.path.parent), self.program.cuda_version
         variables = {**self.variables, **protocol.STORE_VARIABLES, "WORLD_SIZE": str(job.nranks)}
         return process_environment(variables, folder, cuda_version, "lo", topology_fd)
 
-    def _describe_ranks(self, job: Job) -> bytes:
+    def _describe_ranks(self, job: BootstrapJob) -> bytes:
         """Return each rank's host, and the times of its start and its crash. Negative is never."""
         spec = self.spec
         sizes = HostMap(job.nranks, spec.ranks_per_host).sizes

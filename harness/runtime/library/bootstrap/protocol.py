@@ -33,7 +33,7 @@ class Table(NamedTuple):
         return ":".join(map(str, (self.mode[0], *self[1:])))
 
 
-class Job(NamedTuple):
+class BootstrapJob(NamedTuple):
     """One run of the program."""
 
     nranks: int

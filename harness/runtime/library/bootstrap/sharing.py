@@ -13,9 +13,9 @@ import numpy as np
 from emucoll.harness.runtime.library.bootstrap.execute import Execution, Runner
 from emucoll.harness.runtime.library.bootstrap.protocol import (
     MAX_TABLES,
+    BootstrapJob,
     Copies,
     Ended,
-    Job,
     Mode,
     Table,
 )
@@ -89,10 +89,10 @@ class Sharing(NamedTuple):
         )
 
 
-def make_job(arrays: tuple[Array, ...], nranks: int, roots: int) -> Job:
+def make_job(arrays: tuple[Array, ...], nranks: int, roots: int) -> BootstrapJob:
     """Return the job in which these arrays are tables."""
     tables = tuple(array.table(nranks, roots) for array in arrays)
-    return Job(nranks, roots, tables, record_bytes=arrays[0].record_bytes)
+    return BootstrapJob(nranks, roots, tables, record_bytes=arrays[0].record_bytes)
 
 
 def find_sharing(runner: Runner, roots: int, record_bytes: int) -> Sharing:

@@ -40,14 +40,14 @@ class Evidence:
         """Whether answers from the model count as fitted."""
         return not (self.is_irregular or self.is_unconfirmed)
 
-    def doubt(self, wanted: Iterable[int]) -> None:
+    def mark_uncertain(self, wanted: Iterable[int]) -> None:
         """Note that these ranks have to run before the model can be trusted."""
         self.is_unconfirmed = True
         self.wanted += [rank for rank in dict.fromkeys(wanted) if rank not in self.wanted]
 
 
 class Search:
-    """Fits the integers that the same ranks have contributed, and adds its doubts to `evidence`."""
+    """Fits the integers that the same ranks contributed, and notes in `evidence` what is unsure."""
 
     def __init__(
         self,
@@ -87,14 +87,14 @@ class Search:
         return repeating(others or list(values))
 
     def finish(self, fewest_samples: int = FEWEST_SAMPLES) -> None:
-        """Add the doubts that concern all formulas together."""
+        """Add the uncertainties that concern all formulas together."""
         evidence, sampled = self._evidence, self._ranks.tolist()
         if not len(self._absent):
             return
         if len(sampled) < fewest_samples:
             # So few samples agree with many formulas, whose differences mean little.
             evidence.wanted.clear()
-            evidence.doubt(self._population.unlike(sampled, fewest_samples - len(sampled)))
+            evidence.mark_uncertain(self._population.unlike(sampled, fewest_samples - len(sampled)))
         elif evidence.is_irregular:
             # A sum of many coordinates is found only with a sample along each axis.
             first = int(self._population.ranks[0])
@@ -102,10 +102,10 @@ class Search:
             evidence.wanted[:] = np.intersect1d(steps, self._absent).tolist()
         elif self._shard_edges and not set(self._shard_edges) & set(sampled):
             # There may be hundreds of tensors, each with its own edge, so one has to do.
-            evidence.doubt(self._shard_edges[:1])
+            evidence.mark_uncertain(self._shard_edges[:1])
         if self._needs_held_out and not evidence.is_irregular:
             missing = HELD_OUT - len(evidence.wanted)
-            evidence.doubt(self._population.unlike([*sampled, *evidence.wanted], missing))
+            evidence.mark_uncertain(self._population.unlike([*sampled, *evidence.wanted], missing))
 
     def _fit(self, values: tuple[int, ...]) -> Formula | None:
         if len(set(values)) == 1:
@@ -121,7 +121,7 @@ class Search:
         if (dissent := (rivals != predicted).sum(axis=0)).any():
             # The rank on which the rivals are most evenly divided rules out the most of them.
             balance = np.where(dissent > 0, np.minimum(dissent, len(rivals) - dissent), 0)
-            self._evidence.doubt([int(self._absent[balance.argmax()])])
+            self._evidence.mark_uncertain([int(self._absent[balance.argmax()])])
         earlier = self._candidates.simplest(array, count - HELD_OUT) if count > HELD_OUT else []
         is_predicted = bool(earlier) and (
             (earlier[0].formula(self._absent) == predicted).all()
@@ -148,7 +148,7 @@ class Search:
                 continue
             ranks = [rank for edge in edges for rank in self._ranks_at(term.coordinate, edge)]
             if missing := [rank for rank in ranks if rank not in self._ranks]:
-                self._evidence.doubt(missing)
+                self._evidence.mark_uncertain(missing)
 
     def _ranks_at(self, coordinate: Coordinate, value: int) -> list[int]:
         """Return one rank with this value of a coordinate, if possible a sampled one."""

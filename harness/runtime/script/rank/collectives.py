@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from emucoll.harness.runtime.script.fit.search import HELD_OUT
-from emucoll.harness.runtime.script.messages import MESSAGE_OPS, Call, Grew, Reply, Trust
+from emucoll.harness.runtime.script.messages import MESSAGE_OPS, CollectiveCall, Grew, Reply, Trust
 from emucoll.harness.runtime.script.rank import buffers, combine, placeholders, rules, transfers
 from emucoll.harness.runtime.script.rank.files import FILES
 from emucoll.harness.runtime.script.rank.frames import NotEmulated, current_stack
@@ -90,7 +90,7 @@ class _Exchange:
         new_bytes = 0 if THREAD.inputs is None else nbytes
         return placeholders.is_too_large(nbytes, first.is_floating_point(), trust, new_bytes)
 
-    def describe(self, inputs: Tensors, outputs: Tensors) -> Call:
+    def describe(self, inputs: Tensors, outputs: Tensors) -> CollectiveCall:
         """Return the request for one part, without its data."""
         group, collective, op = self._group, self._collective, self._collective.op
         first = next(iter(inputs or outputs), None)
@@ -107,7 +107,7 @@ class _Exchange:
         trust = self._trust_of(inputs)
         if collective.reduction == "premul_sum" or trust == Trust.PLACEHOLDER:
             trust = Trust.GUESSED
-        call = Call(
+        call = CollectiveCall(
             stack=self._stack,
             trust=trust,
             group=group.key,
@@ -201,7 +201,7 @@ class _Exchange:
             reply.trust = Trust.PLACEHOLDER if has_placeholders else reply.trust
             self._deliver(call, reply, own, outputs)
 
-    def _find_columns(self, call: Call, inputs: Tensors, outputs: Tensors) -> None:
+    def _find_columns(self, call: CollectiveCall, inputs: Tensors, outputs: Tensors) -> None:
         """Set the part of each contribution that this rank receives."""
         size, position = self._size, self._group.position
         sent, received = buffers.count_elements(inputs), buffers.count_elements(outputs)
@@ -215,7 +215,7 @@ class _Exchange:
             block = sent // size if call.op == "all_to_all" else received
             call.columns = slice(position * block, (position + 1) * block)
 
-    def _deliver(self, call: Call, reply: Reply, own: Any, outputs: Tensors) -> None:
+    def _deliver(self, call: CollectiveCall, reply: Reply, own: Any, outputs: Tensors) -> None:
         """Write the answer into the outputs."""
         members, columns = self._group.members, call.columns
         if call.op in (*_FROM_ROOT, "recv"):
@@ -280,7 +280,7 @@ class _Exchange:
 
 
 def _overflows_by_size(
-    call: Call, reply: Reply, contributions: combine.Tensors, reduction: str, dtype: Any
+    call: CollectiveCall, reply: Reply, contributions: combine.Tensors, reduction: str, dtype: Any
 ) -> bool:
     """Return whether a reduction is known to overflow only because its group is so large."""
     if not reply.known or call.trust >= Trust.GUESSED:

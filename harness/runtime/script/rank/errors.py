@@ -174,7 +174,7 @@ def _with_output(error: BaseException) -> str:
     return "\n".join(os.fsdecode(part) if isinstance(part, bytes) else str(part) for part in parts)
 
 
-def _doubt(error: BaseException) -> str | None:
+def _why_undecided(error: BaseException) -> str | None:
     for each in _chain(error):
         missing = _files_known_missing(each)
         for path in missing:
@@ -250,18 +250,25 @@ def describe_failure(error: BaseException) -> Failed:
     report.stack[:] = [frame for frame in report.stack if not is_own(frame.filename)]
     lines = "".join(report.format()).splitlines()
     blame, what = _blame(error)
-    is_refused, trust, doubt = any(map(is_refusal, _chain(error))), LINK.trust, _doubt(error)
+    is_refused, trust, undecided_reason = (
+        any(map(is_refusal, _chain(error))),
+        LINK.trust,
+        _why_undecided(error),
+    )
     stack = tuple(Frame(f.filename, f.lineno or 0, f.name) for f in reversed(report.stack))
     if blame == "script" and _lacks_main_guard(error, stack):
         what = f"{what.rstrip('.')}. {_NO_MAIN_GUARD}"
-        is_refused, trust, doubt = True, Trust.EXACT, None
+        is_refused, trust, undecided_reason = True, Trust.EXACT, None
     elif is_refused:
         # A guess may name a wrong peer or host, but it changes no tensor's type or device.
         has_wrong_peer = any(isinstance(cause, dist.DistError) for cause in _chain(error))
-        trust, doubt = trust if trust == Trust.GUESSED and has_wrong_peer else Trust.EXACT, None
+        trust, undecided_reason = (
+            trust if trust == Trust.GUESSED and has_wrong_peer else Trust.EXACT,
+            None,
+        )
     elif _is_raised_by_emucoll(error):
-        doubt = "The exception was raised in emucoll's own code."
-    elif doubt is None and _is_mistake_in_source(error, stack):
+        undecided_reason = "The exception was raised in emucoll's own code."
+    elif undecided_reason is None and _is_mistake_in_source(error, stack):
         is_refused, trust = True, Trust.EXACT
     return Failed(
         blame=blame,
@@ -269,7 +276,7 @@ def describe_failure(error: BaseException) -> Failed:
         stack=stack,
         traceback=[line[:_MAX_LINE] for line in lines[-_MAX_TRACEBACK_LINES:]],
         trust=trust,
-        doubt=doubt,
+        undecided_reason=undecided_reason,
         groups=GROUPS.created,
         is_refusal=is_refused,
         new_files=FILES.new_files,

@@ -17,7 +17,7 @@ from torch.distributed import distributed_c10d as c10d
 from emucoll.harness.runtime.script.fit.terms import Integers
 from emucoll.harness.runtime.script.messages import (
     CONNECT_OP,
-    Call,
+    CollectiveCall,
     CreatedGroups,
     GroupInit,
     GroupKey,
@@ -168,7 +168,7 @@ class _Registry:
         if len(group.members) == 1:
             return
         is_nccl = library == "nccl"
-        call = Call(
+        call = CollectiveCall(
             stack=kind.stack,
             trust=Trust.EXACT,
             group=group.key,

@@ -12,7 +12,7 @@ from emucoll.harness.runtime.script.channel import Channel
 from emucoll.harness.runtime.script.messages import (
     Elapsed,
     Failed,
-    Job,
+    JobSettings,
     Message,
     Reply,
     Request,
@@ -33,7 +33,7 @@ exit_process = os._exit
 class Link:
     """The one instance, `LINK`, is connected in each rank after the fork. Any thread may use it."""
 
-    job: Job
+    job: JobSettings
     rank: int
     stop: Callable[[Stack], NoReturn]
     """Ends the rank as `--until` does."""

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from emucoll.harness.runtime.script.messages import MESSAGE_OPS, Call
+from emucoll.harness.runtime.script.messages import MESSAGE_OPS, CollectiveCall
 from emucoll.harness.runtime.script.rank.cuda import GPU
 from emucoll.harness.runtime.script.rank.groups import GROUPS, Group
 from emucoll.harness.runtime.script.rank.kernels import THREAD
@@ -82,7 +82,7 @@ def _device_of_tensors(group: Group, collective: Collective) -> tuple[str, int |
     return "cuda" if has_gpu_tensors or "cpu" not in group.libraries else "cpu", None
 
 
-def note_connections(call: Call, group: Group, route: Route) -> None:
+def note_connections(call: CollectiveCall, group: Group, route: Route) -> None:
     """Say in a call what NCCL has to connect before it."""
     if route.library != "nccl" or len(group.members) == 1:
         return

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import _create_work_from_future
 
-from emucoll.harness.runtime.script.messages import Call, Reply
+from emucoll.harness.runtime.script.messages import CollectiveCall, Reply
 from emucoll.harness.runtime.script.rank.cuda import GPU
 from emucoll.harness.runtime.script.rank.frames import Replacements, transparent
 from emucoll.harness.runtime.script.rank.link import LINK
@@ -22,7 +22,7 @@ fits into it can finish before the peer receives. One of gloo never does.
 """
 
 
-def ask(call: Call) -> Reply:
+def ask(call: CollectiveCall) -> Reply:
     """Return the coordinator's reply, or raise NCCL's error."""
     reply = LINK.ask(call)
     if reply.nccl_error is not None:
@@ -40,7 +40,7 @@ def finished(outputs: Tensors) -> Any:
 class _Transfer(dist.Work):  # type: ignore[misc]
     """A message that has been posted."""
 
-    def __init__(self, call: Call, deliver: Callable[[Reply], None] | None) -> None:
+    def __init__(self, call: CollectiveCall, deliver: Callable[[Reply], None] | None) -> None:
         super().__init__()
         self.call, self._deliver = call, deliver
         self._source: int | None = None
@@ -100,7 +100,7 @@ _PENDING: dict[_Transfer, None] = {}
 """C++ holds a `Work` without keeping its Python object alive."""
 
 
-def post(call: Call, deliver: Callable[[Reply], None] | None) -> Any:
+def post(call: CollectiveCall, deliver: Callable[[Reply], None] | None) -> Any:
     """Begin a send, or a receive that ends with `deliver`. Return its `Work`."""
     is_nccl, batch = call.backend == "nccl", _CURRENT.batch
     if is_nccl and batch is None:
@@ -118,7 +118,7 @@ def post(call: Call, deliver: Callable[[Reply], None] | None) -> Any:
     return transfer
 
 
-def _wait_for_opposite_messages(call: Call) -> None:
+def _wait_for_opposite_messages(call: CollectiveCall) -> None:
     """Outside a batch, NCCL runs the messages of two ranks one after another on one stream."""
     for transfer in list(_PENDING):
         earlier = transfer.call

@@ -51,6 +51,6 @@ class SimulatedInit:
         changed = {_COST_OF_KEY[key]: seconds for key, seconds in changes.items()}
         costs = replace(self._setting.costs, **changed)  # type: ignore[arg-type]
         run = VirtualRun(self._resolved, replace(self._setting, costs=costs))
-        if isinstance(run.run().trouble, Interruption):
+        if isinstance(run.run().failure, Interruption):
             raise KeyboardInterrupt
         return {name: min(run.trace.wall[index]) for name, index in run.trace.indexes.items()}

@@ -54,7 +54,7 @@ MAX_CONSTANT_FACTOR = 1.5
 """How much a constant may grow over a series, as a key does with the digits of a rank."""
 _NOTICEABLE, _MUCH_FASTER = 1.1, 1.5
 """The factors by which a job's time must change to count as slower, and to outweigh more work."""
-_EXCUSED = "The rise costs no noticeable time at the largest size."
+_HARMLESS_RISE = "The rise costs no noticeable time at the largest size."
 _CPU_NOISE = 0.5
 """The share by which the same work may take longer in one minute than in the next."""
 _CPU_IN_SIMULATED_TIME = ("script.cpu_s", "script.lock_wait_s", "root.cpu_s")
@@ -107,7 +107,7 @@ class Comparison(NamedTuple):
         if self.other_rule != "constant-rise" or ("inconclusive" in times and "fail" not in times):
             return replace(result, verdict="inconclusive")
         if times == {"pass"}:
-            return replace(result, verdict="pass", note=_EXCUSED, location=None, command=None)
+            return replace(result, verdict="pass", note=_HARMLESS_RISE, location=None, command=None)
         return result
 
 

@@ -98,7 +98,7 @@ def judge_profiles(profiles: Profiles, gates: ProfileGates) -> list[GateResult]:
     return [_judge_waiting(profiles), _judge_computation(profiles), _judge_memory(profiles)]
 
 
-def _why_doubtful(profiles: Profiles) -> str | None:
+def _why_unreliable(profiles: Profiles) -> str | None:
     """Return why the projected times may hide a regression, or imitate a small one."""
     _, base, candidate = profiles
     if has_finished(candidate):  # it is better than a base without a figure
@@ -149,7 +149,7 @@ def _result(
     """
     fails = candidate is None or (bound is not None and candidate > bound)
     is_certain = candidate is None or (bound is not None and candidate > CERTAIN_FACTOR * bound)
-    doubt = None if is_certain or metric == MEMORY else _why_doubtful(profiles)
+    undecided_reason = None if is_certain or metric == MEMORY else _why_unreliable(profiles)
     is_base_projected = has_finished(profiles.candidate) and not has_finished(profiles.base)
     result = GateResult(
         name=f"{metric} of {profiles.series}",
@@ -166,8 +166,8 @@ def _result(
         ratio=candidate / base if base and candidate is not None else None,
         note=_BASE_PROJECTED if is_base_projected else None,
     )
-    if doubt:
-        return replace(result, verdict="inconclusive", rule="no-projection", note=doubt)
+    if undecided_reason:
+        return replace(result, verdict="inconclusive", rule="no-projection", note=undecided_reason)
     return result
 
 

@@ -3,8 +3,8 @@
 from emucoll.harness.diagnosis.init_analysis.absent_ranks import ProcessIndex
 from emucoll.harness.diagnosis.init_analysis.match_ranks import RankMatcher
 from emucoll.harness.diagnosis.init_analysis.phases import describe_communicators
-from emucoll.harness.diagnosis.init_analysis.problems import find_troubles
-from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogPhase, Trouble
+from emucoll.harness.diagnosis.init_analysis.problems import find_problems
+from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogPhase, Problem
 from emucoll.harness.diagnosis.nccl_logs.parser import LogReader
 
 
@@ -27,12 +27,12 @@ def described(*sources: str) -> list[LogCommunicator]:
     return describe_communicators(found, ProcessIndex(log.processes))
 
 
-def troubles(*sources: str, folded: bool = False) -> list[Trouble]:
+def problems(*sources: str, folded: bool = False) -> list[Problem]:
     """What is wrong in those texts, the worst first."""
     log = log_of(*sources)
     found = log.finish()
     process_index = ProcessIndex(log.processes)
-    return find_troubles(
+    return find_problems(
         found,
         describe_communicators(found, process_index, folded),
         log.warnings,

@@ -12,7 +12,7 @@ from emucoll.harness.diagnosis.init_analysis.unexpected_clients import identify_
 from emucoll.harness.diagnosis.nccl_logs.records import Origin, Warn
 from emucoll.wire.nccl import DEFAULT_COMM_MAGIC
 from emucoll.wire.tcpstore import validate
-from tests.unit.diagnosis.logs.logs import log_of, troubles
+from tests.unit.diagnosis.logs.logs import log_of, problems
 
 SOMEBODY = Origin("", "n7", 12, 13)
 
@@ -41,7 +41,7 @@ def test_an_unexpected_client_is_identified_by_its_first_bytes(first: bytes, exp
 def test_a_scraper_at_a_socket_is_told_from_the_warning() -> None:
     magic = f"{int.from_bytes(b'GET /met', 'little'):x}"
     text = f"n7:12:13 [0] misc/socket.cc:9 NCCL WARN wrong magic {magic} != 51e0f3a1b2c3d4e5\n"
-    (found,) = troubles(text)
+    (found,) = problems(text)
     assert found.kind == "stranger"
     assert found.what.startswith('Process n7:12: an HTTP request ("GET /met…") reached')
     assert "a metrics scraper" in found.what

@@ -8,8 +8,8 @@ from tests.unit.diagnosis.logs.logs import (
     has_finding,
     init,
     only_communicator,
+    problems,
     start,
-    troubles,
 )
 
 
@@ -45,7 +45,7 @@ def test_most_ranks_came_late_together() -> None:
         "Ranks 4 to 11 (all of hosts host1 and host2) arrived together, about 7.000 to 7.020 s "
         "late."
     )
-    (found,) = troubles(text)
+    (found,) = problems(text)
     assert (found.kind, found.what) == ("late", group.text)
 
 
@@ -77,7 +77,7 @@ def test_the_phase_that_made_ranks_late_is_named() -> None:
     assert has_finding(
         communicator, "Rank 1 arrived about 1.5", "because its kernels phase took 1.50 s"
     )
-    (found,) = troubles(text)
+    (found,) = problems(text)
     assert "a cold file system" in found.next
 
 

@@ -17,7 +17,7 @@ attempt = partial(attempt_of, 3)
 """Of a job of 3 replicas."""
 
 
-def test_a_step_without_trouble_is_work() -> None:
+def test_a_step_without_failure_is_work() -> None:
     attempts = [
         StepAttempt(0, 0, attempt(0, 10.0, 11.1)),
         StepAttempt(0, 0, attempt(1, 11.1, 12.2)),

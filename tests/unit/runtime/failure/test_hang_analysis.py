@@ -46,7 +46,7 @@ def explained(
         )
     outcome = Outcome(
         stage=stage,
-        trouble=DeadlineMissed(stage),
+        failure=DeadlineMissed(stage),
         progress=progress,
         waiting={"worker 0": dump},
         held_up=held_up,

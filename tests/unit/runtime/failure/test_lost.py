@@ -8,7 +8,7 @@ from emucoll.harness.spec.run import Spec
 
 
 def test_the_process_that_forks_the_others_is_no_store() -> None:
-    outcome = Outcome(stage=Stage.FORMING, trouble=ProcessLoss(FORK_SERVER_NAME, -9, ""))
+    outcome = Outcome(stage=Stage.FORMING, failure=ProcessLoss(FORK_SERVER_NAME, -9, ""))
     outcome.pids.update({"store": 11, FORK_SERVER_NAME: 10})
     error, exit_code = explain_failure(Spec(nranks=4), outcome)
     assert (error.what, exit_code) == ("the fork server was lost", 3)

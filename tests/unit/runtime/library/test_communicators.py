@@ -24,7 +24,7 @@ def with_trees(trees: dict[int, str]) -> Observation:
 
 def problem(spec: Spec, seen: Observation) -> str:
     verify(spec, seen)
-    return "" if seen.trouble is None else f"{seen.trouble.process}: {seen.trouble.detail}"
+    return "" if seen.failure is None else f"{seen.failure.process}: {seen.failure.detail}"
 
 
 @pytest.mark.parametrize(

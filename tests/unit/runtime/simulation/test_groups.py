@@ -38,7 +38,7 @@ def times_of(
         hosts=sequential_hosts(spec.nranks, ranks_per_host), costs=costs, iteration_s=0.0
     )
     run = VirtualRun(resolve(spec), setting)
-    assert run.run().trouble is None
+    assert run.run().failure is None
     return {name: list(wall) for name, wall in zip(run.trace.names, run.trace.wall, strict=True)}
 
 

@@ -30,7 +30,7 @@ def test_formation_and_rounds_are_reported(monkeypatch: pytest.MonkeyPatch) -> N
     seconds, lines_s, stream = count(), count(0, 6), io.StringIO()
     run = VirtualRun(*case())
     SimulatedProgress(run, Progress(True, stream, lambda: next(lines_s)), lambda: next(seconds))
-    assert run.run().trouble is None
+    assert run.run().failure is None
     lines = stream.getvalue().splitlines()
     shares = [int(line.partition("%")[0].split()[-1]) for line in lines if "] forming" in line]
     assert len(shares) > 5 and shares == sorted(shares)
@@ -52,7 +52,7 @@ def test_an_allgather_by_events_is_reported_by_its_bytes() -> None:
     run = VirtualRun(resolve(spec), setting)
     SimulatedProgress(run, Shown(), lambda: next(seconds))
     run.loop.looks_at = 100
-    assert run.run().trouble is None
+    assert run.run().failure is None
     gathered = [share for stage, share in shares if stage == "gathering"]
     assert len({share for share in gathered if 0 < share < 1}) > 1
     assert gathered == sorted(gathered)
@@ -92,7 +92,7 @@ def test_a_program_shows_the_lines_at_which_its_ranks_are() -> None:
     run = VirtualRun(*prepare(spec))
     SimulatedProgress(run, Progress(True, stream, lambda: next(lines_s)), lambda: next(seconds))
     run.loop.looks_at = 200
-    assert run.run().trouble is None
+    assert run.run().failure is None
     leaders = wait_at_two_lines.__code__.co_firstlineno + 6
     places = rf"1,600 ranks: 87% at \S+:{leaders + 2}, 12% at \S+:{leaders}; [\d,]+ requests so far"
     assert re.search(places, stream.getvalue())

@@ -54,7 +54,7 @@ def judge(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Judge]:
     def simulate(n: int, log: SmallJobLog | CollisionLog) -> None:
         run = VirtualRun(*prepare(spec_of(name, n)))
         run.trace.on_store_request = log.note
-        assert run.run().trouble is None
+        assert run.run().failure is None
 
     def judge_body(body: str) -> tuple[RunError | None, list[str]]:
         (tmp_path / f"{name}.py").write_text(HEADER + indent(body, "    ") + "\n")

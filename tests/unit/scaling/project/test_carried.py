@@ -106,7 +106,7 @@ def test_a_skewed_start_is_computed_without_ranks_and_equals_events(
     setting = make_setting(find_cluster(name, n), sequential_hosts(n, 8))
     computed = VirtualRun(resolve(spec), setting)
     by_events = VirtualRun(resolve(spec), replace(setting, times_only=False))
-    assert computed.run().trouble is by_events.run().trouble is None
+    assert computed.run().failure is by_events.run().failure is None
     assert computed.loop.events < n < by_events.loop.events
     assert list(computed.totals) == pytest.approx(list(by_events.totals), rel=1e-9)
     for phase in ("start-skew", "bootstrap", "allgathers"):

@@ -200,13 +200,13 @@ class SmallJobs:
             run = make_run(resolved, setting_of(spec, self.cluster))
             outcome = self._run_watching_keys(run) if watches_keys else run.run()
         gc.collect(1)  # the collector is off, and the processes of a simulation form cycles
-        if outcome.trouble is not None:
+        if outcome.failure is not None:
             failure = SimulationFailed.of(spec, outcome)
             if failure.is_interruption:
                 raise KeyboardInterrupt
             if (again := with_own_globals(spec, failure.plain_error)) is None:
                 raise failure
-            # The keys of the failed run are as doubtful as its failure.
+            # The keys of the failed run are as uncertain as its failure.
             self._unshared_globals, self.key_habits = again.unshared_globals, habits_before
             return self._simulate(n, make_run, max_cpu_s, watches_keys)
         if outcome.recovery is not None and not outcome.recovery.faults:
@@ -224,7 +224,7 @@ class SmallJobs:
         if isinstance(log, SmallJobLog):
             log.add_to(self.key_habits)
         else:
-            self.collisions[n] = log.collisions(has_finished=outcome.trouble is None)
+            self.collisions[n] = log.collisions(has_finished=outcome.failure is None)
         return outcome
 
 

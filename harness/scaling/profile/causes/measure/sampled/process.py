@@ -120,8 +120,8 @@ class SampledRun:
             self.request = replace(self.request, unshared_globals=again.unshared_globals)
             self._start_again(self.request.skipping)
             observation = self._wait_with_skipping(should_go_on)
-        is_doubtful = observation.error is not None and observation.error.shared_globals
-        if is_doubtful or observation.ending not in ("finished", "failed"):
+        is_uncertain = observation.error is not None and observation.error.shared_globals
+        if is_uncertain or observation.ending not in ("finished", "failed"):
             observation = replace(first, ending="refused")
         return replace(observation, cpu_s=self._earlier_attempts_s + self._last_attempt_s)
 

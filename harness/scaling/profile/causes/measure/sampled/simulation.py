@@ -317,7 +317,7 @@ class SampledSimulation:
     def _end_with_outcome(self) -> NoReturn:
         assert self._run is not None
         self._has_ended = True
-        if self._run.outcome.trouble is None:
+        if self._run.outcome.failure is None:
             self._review_skipping()
             work = sum_work(report.work for report in self._run.outcome.finished.values())
             # The number of polls depends on how long the sampled computation has taken.

@@ -102,7 +102,7 @@ class TimedRanks:
         self.end("finished")
 
     def _simulate(self, spec: ProfileSpec) -> None:
-        if _HeadStartRun(spec, self._request.n, self, set(self._timing.ranks)).run().trouble:
+        if _HeadStartRun(spec, self._request.n, self, set(self._timing.ranks)).run().failure:
             self.end("failed")
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
