@@ -2,11 +2,28 @@
 
 from bisect import bisect_right
 from itertools import accumulate, cycle, islice
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
+
+from emucoll.wire.address import Address
 
 RanksPerHost: TypeAlias = int | tuple[int, ...]
 """One number for all hosts, or a pattern of numbers that repeats from the first host on."""
 _HOST_PREFIX = "host-"
+
+
+class HostName(NamedTuple):
+    """A name on one host of one communicator."""
+
+    comm: str
+    host: int
+    name: str
+
+
+class Binding(NamedTuple):
+    """The listener at a name."""
+
+    rank: int
+    address: Address
 
 
 class HostMap:

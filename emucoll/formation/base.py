@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from emucoll.errors import ConnectFailed, RemoteProtocolError
+from emucoll.hosts import Binding, HostName
 from emucoll.net.base import Address, Channel, Listener, within
-from emucoll.net.names import Binding, HostName
 from emucoll.net.retries import Backoff, nccl_backoff, pause_s
 from emucoll.rank import Job, Rank, Ring
 from emucoll.wire.nccl import (

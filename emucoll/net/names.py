@@ -8,25 +8,10 @@ it runs on, nor how the names reach other processes.
 
 import asyncio
 from collections.abc import Callable
-from typing import NamedTuple
 
 from emucoll.errors import LocalProtocolError
+from emucoll.hosts import Binding, HostName
 from emucoll.wire.address import Address
-
-
-class HostName(NamedTuple):
-    """A name on one host of one communicator."""
-
-    comm: str
-    host: int
-    name: str
-
-
-class Binding(NamedTuple):
-    """The listener at a name."""
-
-    rank: int
-    address: Address
 
 
 class HostNames:

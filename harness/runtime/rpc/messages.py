@@ -21,7 +21,7 @@ from emucoll.harness.results.vitals import Vitals
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.rpc.host_messages import HostMessage
 from emucoll.harness.spec.run import Spec
-from emucoll.net.names import Binding, HostName
+from emucoll.hosts import Binding, HostName
 
 PROTOCOL = 15
 """The version of the messages. It rises with every change that an older worker would not

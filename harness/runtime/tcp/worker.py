@@ -57,10 +57,10 @@ from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.harness.spec.workloads import workload_of
+from emucoll.hosts import Binding, HostName
 from emucoll.loading import look_in
 from emucoll.net.clock import TcpClock
 from emucoll.net.delay import make_network
-from emucoll.net.names import Binding, HostName
 from emucoll.net.waits import DirectTask, Gate
 from emucoll.programs.green import current_thread
 from emucoll.programs.ports import FolderPorts
