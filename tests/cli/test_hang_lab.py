@@ -55,7 +55,7 @@ def test_a_good_day_beside_a_bad_one(tmp_path: Path) -> None:
     verdicts = {row["metric"]: row["verdict"] for row in found["rows"]}
     assert (verdicts["bootstrap"], verdicts["allgathers"]) == ("worse", "same")
     assert [each["rank"] for each in found["ranks"] if each["candidate_s"] < 1] == [9]
-    assert found["failures"][0]["what"].endswith("in the candidate.")
+    assert found["troubles"][0]["what"].endswith("in the candidate.")
     of_one_job = sorted((good / "logs").iterdir())[:2]
     assert in_process("compare", *of_one_job, "--json").document["ranks"] == []
     assert "is not empty" in in_process(*RUN.split(), "--leave", good, "--json").error["what"]

@@ -250,7 +250,7 @@ def test_the_one_that_hangs_is_shown_first_of_many() -> None:
     communicators = described(text)
     found = problems(text)
     summary = summarize_problems(found, communicators)
-    result = CompareResult(ok=True, communicators=communicators, problems=found, summary=summary)
+    result = CompareResult(ok=True, communicators=communicators, troubles=found, summary=summary)
     report = build_report(result)
     problem, advice = report.verdict
     assert problem.text.startswith("Communicator 12 (0xe99): Rank 1 is stuck while connecting")
@@ -285,7 +285,7 @@ def test_logs_with_lost_lines_can_always_be_analysed(seed: int) -> None:
                 files[chance.random() < 0.1] += line
     communicators = described(*files)
     found = problems(*files)
-    result = CompareResult(ok=True, communicators=communicators, problems=found)
+    result = CompareResult(ok=True, communicators=communicators, troubles=found)
     assert render_full(build_report(result))
     for problem in found:
         assert problem.communicator is None or problem.communicator < len(communicators)
