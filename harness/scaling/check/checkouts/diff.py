@@ -7,7 +7,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from emucoll.harness.scaling.check.checkouts.git import diff_working_tree, list_files
+from emucoll.harness.scaling.check.checkouts.git import (
+    diff_working_tree,
+    has_commit,
+    list_files,
+    list_overlooked_entries,
+    list_submodules,
+    nested_checkouts,
+)
 from emucoll.harness.scaling.git_environment import git_environment
 
 NATIVE_ENDINGS = (".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".cuh")
@@ -66,17 +73,33 @@ def list_differing_paths(revision: str, top: Path) -> tuple[list[str], list[str]
     # Without the last option, a setting in `.gitmodules` could hide a changed submodule.
     options = "--name-only", "--no-renames", "-z", "--ignore-submodules=untracked"
     listing = diff_working_tree(top, *options, revision, "--")
+    tracked = list(filter(None, listing.split("\0")))
+    for submodule in list_submodules(top):
+        name = str(submodule.relative_to(top))
+        if name not in tracked and _has_overlooked_edits(submodule):
+            tracked.append(name)
     others = list_files(top, "--others", "--exclude-standard")
     untracked = [
         name for name in others if "__pycache__" not in name and not _is_in_environment(top, name)
     ]
-    return list(filter(None, listing.split("\0"))), untracked
+    return tracked, untracked
 
 
 def has_changed(top: Path, submodule: Path, revision: str) -> bool:
     """Return whether a submodule has another commit than in a revision, or has edited files."""
     options = "--name-only", "--ignore-submodules=untracked"
-    return bool(diff_working_tree(top, *options, revision, "--", str(submodule)))
+    listing = diff_working_tree(top, *options, revision, "--", str(submodule))
+    return bool(listing) or _has_overlooked_edits(submodule)
+
+
+def _has_overlooked_edits(submodule: Path) -> bool:
+    """Git judges a submodule by that one's own index, whose flags can hide an edit."""
+    checkouts = nested_checkouts(submodule) if has_commit(submodule, "HEAD") else ()
+    options = "--name-only", "--ignore-submodules=untracked", "HEAD", "--"
+    return any(
+        list_overlooked_entries(checkout) and diff_working_tree(checkout, *options)
+        for checkout in checkouts
+    )
 
 
 def _changed_names(

@@ -62,7 +62,9 @@ def raise_if_refused(folder: Path) -> None:
 
 
 def diff_working_tree(top: Path, *arguments: str) -> str:
-    """Return the output of a `git diff` that compares the files in `top` with a commit."""
+    """Return the output of a `git diff` that compares the files in `top` with a commit, including
+    those that the user has told git to overlook.
+    """
     # This command saves the files' new times in the index, even without optional locks.
     index = top / git(top, "rev-parse", "--git-path", "index")
     with scratch_folder("emucoll-index-") as folder:
@@ -75,10 +77,33 @@ def diff_working_tree(top: Path, *arguments: str) -> str:
             raise UsageError(f"cannot copy {index} to {folder}: {error.strerror}") from None
         settings = [
             "diff.autoRefreshIndex=true",  # otherwise a file with a new time counts as changed
+            "core.ignoreStat=false",  # otherwise each new entry is assumed to be unchanged
             f"lfs.storage={folder}",  # Git LFS stores each file that git compares
         ]
         variables = {"GIT_INDEX_FILE": folder / "index"}
+        if entries := "".join(f"{entry}\0" for entry in list_overlooked_entries(top)):
+            # An entry that is added anew has neither flags nor times, so git has to read its file.
+            options = "-z", "--index-info"
+            git(
+                top, "update-index", *options, settings=settings, variables=variables, stdin=entries
+            )
         return git(top, "diff", *arguments, settings=settings, variables=variables)
+
+
+def list_overlooked_entries(top: Path) -> list[str]:
+    """Return the entries of the index, as "MODE HASH STAGE<tab>PATH", that have `assume-unchanged`
+    or `skip-worktree`. The files that a sparse checkout lacks on purpose are left out.
+    """
+    is_sparse = git(top, "config", "--bool", "--default=false", "core.sparseCheckout") == "true"
+    entries = []
+    for line in list_files(top, "-v", "--stage"):
+        # The tag is S for `skip-worktree`, and in lower case for `assume-unchanged`.
+        tag, _, entry = line.partition(" ")
+        if is_sparse and tag in "Ss" and not os.path.lexists(top / entry.partition("\t")[2]):
+            continue
+        if tag == "S" or tag.islower():
+            entries.append(entry)
+    return entries
 
 
 def list_files(top: Path, *options: str) -> list[str]:

@@ -5,7 +5,8 @@ from contextlib import suppress
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.schema import RunWarning
-from emucoll.harness.scaling.check.checkouts.git import diff_working_tree, git
+from emucoll.harness.scaling.check.checkouts.diff import list_differing_paths
+from emucoll.harness.scaling.check.checkouts.git import git
 from emucoll.harness.scaling.check.checkouts.worktrees import Tree, find_commit
 
 
@@ -33,7 +34,8 @@ def choose_base(here: Tree, revision: str) -> tuple[str, str, list[RunWarning]]:
     ahead = pluralize(
         int(git(here.folder, "rev-list", "--count", f"{fork_point}..{commit}")), "commit"
     )
-    if not diff_working_tree(here.top, "--name-only", fork_point, "--"):
+    changed, _ = list_differing_paths(fork_point, here.top)
+    if not changed:
         # The working tree has no change of its own, so the newer commit is meant.
         return commit, f"{name}, which is {ahead} newer", []
     return fork_point, f"{fork_point[:10]}, where your branch left {revision} {ahead} ago", []

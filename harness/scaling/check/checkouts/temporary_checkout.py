@@ -78,7 +78,7 @@ class _Writer:
         target = self._counterpart(source)
         options = "--name-only", "--no-renames", "--ignore-submodules=dirty", "-z"
         changed = set(diff_working_tree(source, *options, commit, "--").split("\0"))
-        copied_entries, submodules = [], {}
+        copied_entries, edited, submodules = [], [], {}
         # Each entry is "MODE TYPE HASH<tab>PATH".
         for entry in filter(None, git(source, "ls-tree", "-r", "-z", commit).split("\0")):
             description, _, name = entry.partition("\t")
@@ -88,8 +88,10 @@ class _Writer:
             elif self.copies_unchanged and name not in changed:
                 self._copy(source / name)
                 copied_entries.append(entry)
+            elif self.copies_unchanged and os.path.lexists(source / name):
+                edited.append(name)
         keeps_pointers = self.copies_unchanged and _has_pointers(source, changed)
-        _write_other_files(source, target, commit, copied_entries, keeps_pointers)
+        _write_other_files(source, target, commit, copied_entries, edited, keeps_pointers)
 
         for name, submodule_commit in submodules.items():
             if has_commit(source / name, submodule_commit):
@@ -130,7 +132,12 @@ def _has_pointers(top: Path, changed: Collection[str]) -> bool:
 
 
 def _write_other_files(
-    source: Path, top: Path, commit: str, copied_entries: Sequence[str], keeps_pointers: bool
+    source: Path,
+    top: Path,
+    commit: str,
+    copied_entries: Sequence[str],
+    edited: Sequence[str],
+    keeps_pointers: bool,
 ) -> None:
     """Make `top` a checkout of the repository in `source`, and let git write those files of the
     commit that were not copied. With `keeps_pointers`, those of Git LFS get no content.
@@ -169,6 +176,11 @@ def _write_other_files(
     # the user's submodules at this checkout.
     merge = "-m", "-u", "--no-recurse-submodules", commit
     git(top, "read-tree", *merge, settings=settings, variables=variables)
+    # The patterns of a sparse checkout may leave out a file that the user has edited all the same.
+    if names := "".join(f"{name}\0" for name in edited if not os.path.lexists(top / name)):
+        restore = "--ignore-skip-worktree-bits", "--pathspec-from-file=-", "--pathspec-file-nul"
+        variables["GIT_LITERAL_PATHSPECS"] = "1"
+        git(top, "restore", *restore, settings=settings, variables=variables, stdin=names)
 
 
 def _link_to_repository(top: Path, git_dir: Path, common_dir: Path, commit: str) -> None:

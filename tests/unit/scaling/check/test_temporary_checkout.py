@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.check.checkouts.diff import read_diff
+from emucoll.harness.scaling.check.checkouts.diff import has_changed, read_diff
+from emucoll.harness.scaling.check.checkouts.merge_base import choose_base
 from emucoll.harness.scaling.check.checkouts.missing_content import is_pointer
 from emucoll.harness.scaling.check.checkouts.temporary_checkout import fingerprint_checkout
 from emucoll.harness.scaling.check.checkouts.worktrees import (
@@ -153,6 +154,70 @@ def test_every_kind_of_repository_stays_as_it_is(
 ) -> None:
     monkeypatch.chdir(make(top))
     assert_compares_and_changes_nothing(Path.cwd(), tmp_path)
+
+
+for_both_flags = pytest.mark.parametrize("flag", ["--assume-unchanged", "--skip-worktree"])
+
+
+@for_both_flags
+def test_an_edit_that_git_is_told_to_overlook_is_a_change(
+    flag: str, top: Path, tmp_path: Path
+) -> None:
+    git(top, "update-index", flag, "mine.py", "same.py")
+    assert_compares_and_changes_nothing(top, tmp_path)
+    assert git(top, "status", "--porcelain") == ""
+
+
+def test_an_overlooked_edit_may_keep_the_files_size_and_time(top: Path, tmp_path: Path) -> None:
+    git(top, "config", "core.ignoreStat", "true")
+    git(top, "config", "core.trustCtime", "false")
+    os.utime(top / "mine.py", (1, 1))
+    git(top, "update-index", "--really-refresh", "mine.py")
+    git(top, "update-index", "--assume-unchanged", "mine.py")
+    write(top, {"mine.py": "one\nnew\n"})
+    os.utime(top / "mine.py", (1, 1))
+    with temporary_worktree(working_tree(), "HEAD") as base:
+        assert (base.top / "mine.py").read_text() == FILES["mine.py"]
+
+
+@for_both_flags
+def test_an_overlooked_removal_is_a_change(flag: str, top: Path) -> None:
+    git(top, "update-index", flag, "mine.py")
+    (top / "mine.py").unlink()
+    with temporary_worktree(working_tree(), "HEAD") as base:
+        [diff] = read_diff(base.top, "HEAD", top)
+        assert (diff.new, diff.hunks[0].removed) == (None, ["one", "old"])
+
+
+@pytest.mark.parametrize("keeps_flag", ["true", "false"])
+def test_an_edit_outside_a_sparse_checkout_is_a_change(keeps_flag: str, top: Path) -> None:
+    commit(top, {"far/away.py": "old\n", "far/absent.py": ""})
+    git(sparse(top), "config", "sparse.expectFilesOutsideOfPatterns", keeps_flag)
+    write(top, {"far/away.py": "new\n"})
+    with temporary_worktree(working_tree(), "HEAD") as base:
+        [diff] = read_diff(base.top, "HEAD", top)
+        assert (diff.hunks[0].removed, diff.hunks[0].added) == (["old"], ["new"])
+        assert os.listdir(base.top / "far") == ["away.py"]
+
+
+@pytest.mark.ci
+@for_both_flags
+def test_an_overlooked_edit_changes_its_submodule(flag: str, top: Path, tmp_path: Path) -> None:
+    for name in ("inner", "outer"):
+        commit(tmp_path / name, {"word": "old"})
+    add_submodule(tmp_path / "outer", tmp_path / "inner")
+    add_submodule(top, tmp_path / "outer")
+    git(top, "switch", "-c", "mine")
+    git(top, "branch", "-f", "main", git(top, "commit-tree", "-p", "HEAD", "-m", "a", "HEAD:"))
+    git(top / "outer/inner", "update-index", flag, "word")
+    assert not has_changed(top, top / "outer", "HEAD")
+    write(top, {"outer/inner/word": "new"})
+    before, here = contents(top), working_tree()
+    assert has_changed(top, top / "outer", "HEAD") and count_changed_files(here) == 1
+    assert choose_base(here, "main")[0] == git(top, "rev-parse", "HEAD")
+    with temporary_worktree(here, "HEAD") as base:
+        assert (base.top / "outer/inner/word").read_text() == "old"
+    assert contents(top) == before
 
 
 @pytest.mark.sampled
