@@ -25,6 +25,7 @@ from emucoll.harness.scaling.check.checkouts.git import (
     git,
     has_commit,
     list_files,
+    list_submodules,
     nested_checkouts,
 )
 from emucoll.harness.scaling.check.checkouts.missing_content import is_pointer, list_lfs_files
@@ -44,7 +45,7 @@ def temporary_checkout(working_tree: Path, commit: str, copies_unchanged: bool) 
     with scratch_folder("emucoll-checkout-") as parent:
         top = parent / working_tree.name
         try:
-            _Writer(working_tree, top, copies_unchanged).check_out(working_tree, commit)
+            _Writer(working_tree, copies_unchanged).check_out(working_tree, top, commit)
         except OSError as error:
             raise UsageError(f"cannot make a checkout in {parent}: {error}") from None
         yield top
@@ -70,12 +71,10 @@ class _Writer:
     """Writes the files of a temporary checkout, and those of its submodules."""
 
     working_tree: Path
-    top: Path
     copies_unchanged: bool
 
-    def check_out(self, source: Path, commit: str) -> None:
-        """Check out a commit of `source`, which is the working tree or one of its submodules."""
-        target = self._counterpart(source)
+    def check_out(self, source: Path, target: Path, commit: str) -> None:
+        """Write a commit of `source`, the working tree or one of its submodules, to `target`."""
         options = "--name-only", "--no-renames", "--ignore-submodules=dirty", "-z"
         changed = set(diff_working_tree(source, *options, commit, "--").split("\0"))
         copied_entries, edited, submodules = [], [], {}
@@ -86,7 +85,7 @@ class _Writer:
             if mode == SUBMODULE_MODE:
                 submodules[name] = object_name
             elif self.copies_unchanged and name not in changed:
-                self._copy(source / name)
+                self._copy(source / name, target / name)
                 copied_entries.append(entry)
             elif self.copies_unchanged and os.path.lexists(source / name):
                 edited.append(name)
@@ -94,20 +93,20 @@ class _Writer:
         _write_other_files(source, target, commit, copied_entries, edited, keeps_pointers)
 
         for name, submodule_commit in submodules.items():
-            if has_commit(source / name, submodule_commit):
-                self.check_out(source / name, submodule_commit)
+            places = [source / name]
+            if name in changed:  # the change may have moved the submodule
+                places += list_submodules(source)
+            found = next((place for place in places if has_commit(place, submodule_commit)), None)
+            if found is not None:
+                self.check_out(found, target / name, submodule_commit)
             elif name not in changed and not (source / name / ".git").exists():
                 with suppress(FileNotFoundError):  # somebody may have put its files there by hand
                     shutil.copytree(source / name, target / name, symlinks=True, dirs_exist_ok=True)
 
-    def _counterpart(self, path: Path) -> Path:
-        return self.top / path.relative_to(self.working_tree)
-
-    def _copy(self, path: Path) -> None:
+    def _copy(self, path: Path, copy: Path) -> None:
         """Copy a file or a link, unless the working tree lacks it because it is sparse."""
         if not os.path.lexists(path):
             return
-        copy = self._counterpart(path)
         copy.parent.mkdir(parents=True, exist_ok=True)
         if not path.is_symlink():
             shutil.copy2(path, copy)
@@ -151,8 +150,7 @@ def _write_other_files(
         "GIT_DIR": git_dir,
         "GIT_WORK_TREE": top,
         "GIT_INDEX_FILE": top / ".git" / "index",
-        # This makes Git LFS look in the user's store before it downloads a file.
-        "GIT_ALTERNATE_OBJECT_DIRECTORIES": common_dir / "objects",
+        "GIT_ALTERNATE_OBJECT_DIRECTORIES": _link_to_lfs_store(source, top, common_dir),
         "GIT_LFS_SKIP_SMUDGE": "1" if keeps_pointers else "0",
     }
     settings = [
@@ -181,6 +179,17 @@ def _write_other_files(
         restore = "--ignore-skip-worktree-bits", "--pathspec-from-file=-", "--pathspec-file-nul"
         variables["GIT_LITERAL_PATHSPECS"] = "1"
         git(top, "restore", *restore, settings=settings, variables=variables, stdin=names)
+
+
+def _link_to_lfs_store(source: Path, top: Path, common_dir: Path) -> Path:
+    """Return an alternate folder of objects with which Git LFS reads the user's store before it
+    downloads a file. It looks only in the `lfs` beside such a folder, wherever the store is.
+    """
+    store = common_dir / git(source, "config", "--default=lfs", "lfs.storage")
+    alternate = top / ".git" / "alternate"
+    (alternate / "objects").mkdir(parents=True)
+    (alternate / "lfs").symlink_to(store)
+    return alternate / "objects"
 
 
 def _link_to_repository(top: Path, git_dir: Path, common_dir: Path, commit: str) -> None:

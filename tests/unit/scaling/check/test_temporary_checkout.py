@@ -342,6 +342,38 @@ def test_the_base_has_each_submodule_at_its_own_commit(top: Path, tmp_path: Path
     assert contents(top) == before
 
 
+@pytest.mark.ci
+def test_the_base_has_a_moved_submodule_at_its_old_place(top: Path, tmp_path: Path) -> None:
+    for name in ("inner", "library"):
+        commit(tmp_path / name, {"same": name, "edited": "old"})
+    add_submodule(tmp_path / "library", tmp_path / "inner")
+    add_submodule(top, tmp_path / "library")
+    git(top, "mv", "library", "sub/moved")
+    write(top, {"sub/moved/edited": "new"})
+    before = contents(top)
+    with temporary_worktree(working_tree(), "HEAD") as base:
+        names = "library/same", "library/edited", "library/inner/same"
+        assert [(base.top / name).read_text() for name in names] == ["library", "old", "inner"]
+        assert not (base.top / "sub/moved").exists()
+    assert contents(top) == before
+
+
+@pytest.mark.ci
+@needs_lfs
+@pytest.mark.parametrize("storage", ["{tmp_path}/large files", "relative"])
+def test_the_base_gets_content_from_the_configured_store_of_git_lfs(
+    storage: str, top: Path, tmp_path: Path
+) -> None:
+    git(top, "config", "lfs.storage", storage.format(tmp_path=tmp_path))
+    track_with_lfs(top, "*.bin")
+    commit(top, {"edited.bin": "old"})
+    write(top, {"edited.bin": "new"})
+    before = contents(tmp_path)
+    with temporary_worktree(working_tree(), "HEAD") as base:
+        assert (base.top / "edited.bin").read_text() == "old"
+    assert contents(tmp_path) == before
+
+
 @pytest.mark.full
 @needs_lfs
 def test_git_lfs_gives_the_base_what_the_working_tree_has(
