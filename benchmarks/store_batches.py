@@ -83,7 +83,8 @@ def modelled_s(costs: BatchCosts, point: Point) -> tuple[float, float]:
 
 def fit(points: list[Point]) -> BatchCosts:
     """Return the costs with the least relative error in the times of one `measure`."""
-    names = [field.name for field in fields(BatchCosts)]
+    # The values here are too short to show the time of copying them.
+    names = [field.name for field in fields(BatchCosts) if field.name != "copy_s"]
     single = {point.operation: point for point in points if point.keys == 1}
     rows, targets = [], []
     for point in points:

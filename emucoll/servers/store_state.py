@@ -25,6 +25,7 @@ from zlib import crc32
 
 from emucoll.errors import RemoteProtocolError
 from emucoll.wire.tcpstore import (
+    LENGTH_BYTES,
     LIBUV_LIMITS,
     NOT_READY,
     READY,
@@ -81,6 +82,7 @@ class StoreState(Generic[Client]):
         "_answered_keys",
         "_answered_reply",
         "_asked",
+        "_have_waited",
         "_limits",
         "_long_reply",
         "_long_value",
@@ -90,6 +92,7 @@ class StoreState(Generic[Client]):
         "_waiting",
         "_waits",
         "requests",
+        "waiters_at_closes",
         "wake",
     )
 
@@ -106,6 +109,11 @@ class StoreState(Generic[Client]):
         """
         self.requests = 0
         """The number of requests handled, of any kind."""
+        self.waiters_at_closes = 0
+        """The number of waiting clients, summed over each close of a client that has waited.
+        PyTorch's server goes through all of them then (`clearClientWaitState`).
+        """
+        self._have_waited: set[Client] = set()
         self._asked: dict[bytes, int] = {}
         """How many times each key was read or added to. A request for many keys counts for the
         first.
@@ -159,6 +167,9 @@ class StoreState(Generic[Client]):
 
     def disconnect(self, client: Client) -> None:
         """Forget the keys for which a client waits. The values that it has written remain."""
+        if client in self._have_waited:
+            self._have_waited.remove(client)
+            self.waiters_at_closes += len(self._waits)
         wait = self._waits.pop(client, None)
         if wait is None:
             return
@@ -166,6 +177,12 @@ class StoreState(Generic[Client]):
             waiters = self._waiting.get(key)
             if waiters is not None and waiters.pop(client, 0) and not waiters:
                 del self._waiting[key]
+
+    def value_bytes(self, keys: Sequence[bytes]) -> int:
+        """Return the length of these keys' values in all."""
+        if keys is self._answered_keys:  # all ranks ask for the same thousand keys
+            return len(self._answered_reply) - LENGTH_BYTES * len(keys)
+        return sum(len(self._values.get(key, b"")) for key in keys)
 
     def content_hashes(self) -> tuple[int, int, int]:
         """Return the number of keys, and a hash each of the keys and of the values. The hashes do
@@ -199,6 +216,7 @@ class StoreState(Generic[Client]):
         wait = self._waits.get(client)
         if wait is None:
             self._waits[client] = _Wait(keys)
+            self._have_waited.add(client)
         else:
             self._register_again(client, wait, keys)
         waiting = self._waiting

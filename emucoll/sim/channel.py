@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Generator
 from emucoll.errors import ConnectionClosed
 from emucoll.net.base import Buffer
 from emucoll.net.waits import READY, Pollable, begin_read_wait, wait_writable
-from emucoll.sim.cost import BULK_BYTES
 from emucoll.sim.path import Piece
 from emucoll.sim.process import SimulatedProcess
 from emucoll.sim.sleep import sleep_until
@@ -120,13 +119,21 @@ class VirtualChannel(Pollable):
             cpu.busy_s += seconds
             cpu.free_at = written = (cpu.free_at if cpu.free_at > written else written) + seconds
         leaves = written
-        if size >= BULK_BYTES:
-            leaves = self._transmit_bulk(size, written)
-        elif costs.byte_s:
+        is_within_host = network.host == peer.network.host
+        seconds = costs.byte_s * size
+        if is_within_host and size >= costs.bulk_bytes:
+            seconds = max(costs.byte_within_host_s * size, costs.min_bulk_s)
+        if seconds:
             wire = network.wire
-            seconds = costs.byte_s * size * wire.slow
+            seconds *= wire.slow
             wire.busy_s += seconds
             wire.free_at = leaves = (wire.free_at if wire.free_at > leaves else leaves) + seconds
+        # A store has a host with a negative number. Its clients wait for the store itself and not
+        # for their own links, so the shortcuts that compute its requests need no links.
+        is_between_hosts = not is_within_host and network.host >= 0 and peer.network.host >= 0
+        if is_between_hosts and costs.link_byte_s and size >= costs.min_link_bytes:
+            link_s = costs.link_byte_s * size * network.wire.slow
+            leaves = max(leaves, network.queue_for_link(link_s))
         arrives = leaves + self.latency_s
         if world.jitter is not None:
             arrives += world.jitter()
@@ -142,21 +149,6 @@ class VirtualChannel(Pollable):
             if world.path is not None:
                 peer.add_cause(world.path.sent(self, written, leaves, arrives))
             loop.at(arrives, _ARRIVE, peer, data)
-
-    def _transmit_bulk(self, size: int, written_s: float) -> float:
-        """Return when a bulk write leaves, which the CPU finishes at `written_s`."""
-        network, peer_host = self.network, self.peer.network.host
-        costs, wire = network.costs, network.wire
-        is_within_host = network.host == peer_host
-        byte_s = costs.byte_within_host_s if is_within_host else costs.byte_s
-        leaves_s = wire.spend(written_s, byte_s * size) if byte_s else written_s
-        # A store has a host with a negative number. Its clients wait for the store itself and not
-        # for their own links, so the shortcuts that compute its requests need no links.
-        if is_within_host or min(network.host, peer_host) < 0:
-            return leaves_s
-        if link_s := costs.link_byte_s * size * wire.slow:
-            leaves_s = max(leaves_s, network.queue_for_link(link_s))
-        return leaves_s
 
     def add_cause(self, cause: Piece | None) -> None:
         """Note the cause of a message that is on its way to this end."""

@@ -6,6 +6,7 @@ This module has numbers and rules only, no clock and no event.
 
 import math
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import accumulate
 
 from emucoll.wire.tcpstore import LENGTH_BYTES, Op, Request
@@ -22,13 +23,13 @@ DEFAULT_SYN_RETRIES, MAX_SYN_RETRIES = 6, 127
 _LOOK_UP_IN_EACH_PASS = (Op.MULTI_GET, Op.MULTI_SET)
 STORE_READ_BYTES = 4096
 """How much PyTorch's libuv server reads at a time."""
-BULK_BYTES = 4096
-"""The size from which a write has the bandwidth within a host, or queues for its host's link.
-
-Smaller writes cost `Costs.byte_s` alone, since their time is that of the CPU and the latency. The
-value is above the largest record of NCCL's start-up (2,328 bytes), so that formations and rings of
-such records can be computed for all ranks at once.
+BULK_BYTES = 256
+"""The size from which a write can gain from the bandwidth within a host. It is above the messages
+of the built-in formations, so that these can be computed for all ranks at once.
 """
+_OLDER_THRESHOLD_BYTES = 4096
+GREETING_BYTES = 12
+"""Writes of up to this size, such as those that open a connection, never wait for a host's link."""
 
 
 def syn_schedule(retries: int, *, is_old_kernel: bool) -> tuple[tuple[float, ...], float]:
@@ -57,18 +58,21 @@ class BatchCosts:
     parse_s: float = 0.0
     """For the store to parse a key, once."""
     lookup_s: float = 0.0
-    """For the store to look a key up and copy its value, once."""
+    """For the store to look a key up, once."""
+    copy_s: float = 0.0
+    """For the store to copy one byte of a value again."""
     client_send_s: float = 0.0
     """For the client to convert and send a key or a value."""
     client_receive_s: float = 0.0
     """For the client to receive a value, which takes it two system calls."""
 
-    def store_s(self, request: Request) -> float:
-        """Return the store's seconds for a request of several keys.
+    def store_s(self, request: Request, value_bytes: float = 0) -> float:
+        """Return the store's seconds for a request of several keys, which reads values of
+        `value_bytes` in all.
 
         After each read, PyTorch's server parses an incomplete request from its beginning, so the
         cost grows with the square of a long batch. MULTI_GET and MULTI_SET also look up each key
-        whenever they parse it; WAIT and CHECK do so only at the end.
+        and copy its value whenever they parse it. WAIT and CHECK look keys up only at the end.
         """
         size = wire_bytes(request)
         reads = math.ceil(size / STORE_READ_BYTES)
@@ -76,7 +80,9 @@ class BatchCosts:
         # request. Sum this over all reads but the last, and add one complete pass.
         passes = 1 + STORE_READ_BYTES / size * reads * (reads - 1) / 2
         lookups = passes if request.op in _LOOK_UP_IN_EACH_PASS else 1
-        return (len(request.keys) - 1) * (passes * self.parse_s + lookups * self.lookup_s)
+        keys_s = (len(request.keys) - 1) * (passes * self.parse_s + lookups * self.lookup_s)
+        # One copy of the values is a part of sending them.
+        return keys_s + (lookups - 1) * value_bytes * self.copy_s
 
     def client_s(self, sent_strings: int, received_strings: int) -> float:
         """Return the client's seconds for sending and receiving so many keys and values."""
@@ -115,9 +121,13 @@ class Costs:
     intra_host_byte_s: float | None = None
     """G of a bulk write to a process on the same host; None: `byte_s`."""
     link_byte_s: float = 0.0
-    """How long one byte of a bulk write to another host keeps the link of the sender's host busy.
+    """How long one byte of a write to another host keeps the link of the sender's host busy.
     The host's processes share that link, which sends their writes in the order of their calls. A
     write has left when both the interface and the link have sent it.
+    """
+    has_size_threshold: bool = False
+    """Whether writes below 4 KiB bypass the link, and those from there on have the whole
+    bandwidth within a host. Older baselines were made with this model.
     """
     contention_s: float = 0.0
     """Extra time of a write or a read on a socket that a collective uses in both directions, which
@@ -155,6 +165,21 @@ class Costs:
     def byte_within_host_s(self) -> float:
         """G of a bulk write within a host."""
         return self.byte_s if self.intra_host_byte_s is None else self.intra_host_byte_s
+
+    @cached_property
+    def min_link_bytes(self) -> int:
+        """The size from which a write to another host queues for the link."""
+        return _OLDER_THRESHOLD_BYTES if self.has_size_threshold else GREETING_BYTES + 1
+
+    @cached_property
+    def bulk_bytes(self) -> int:
+        """The size from which a write within a host has that bandwidth."""
+        return _OLDER_THRESHOLD_BYTES if self.has_size_threshold else BULK_BYTES
+
+    @cached_property
+    def min_bulk_s(self) -> float:
+        """The least time of a bulk write within a host, which must not beat a shorter write."""
+        return 0.0 if self.has_size_threshold else BULK_BYTES * self.byte_s
 
 
 LOOPBACK_COSTS = Costs(connect_s=15e-6, accept_s=13e-6, byte_s=0.4e-9)

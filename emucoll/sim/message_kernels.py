@@ -29,9 +29,9 @@ RANK = np.dtype(
     align=True,
 )
 PRICES = record_type(
-    "window_bytes write_bytes read_bytes bulk_bytes",
+    "window_bytes write_bytes read_bytes bulk_bytes min_link_bytes",
     "latency_s intra_rack_latency_s intra_host_latency_s handshake_latency_s "
-    "connect_s accept_s send_s recv_s byte_s intra_host_byte_s link_byte_s",
+    "connect_s accept_s send_s recv_s byte_s intra_host_byte_s link_byte_s min_bulk_s",
 )
 """The sizes that decide how many operations a message takes, and the seconds that these cost (see
 `emucoll.sim.cost.Costs`). A rank writes at most `write_bytes` at once, and reads at most
@@ -61,13 +61,14 @@ def _spend(rank: Record, at_s: float, seconds: float) -> float:
 
 def _byte_s(prices: Record, rank: Record, peer_host: int, size: int) -> float:
     """Return how long each byte of a write keeps the rank's network interface busy."""
-    is_bulk_within_host = size >= prices.bulk_bytes and rank.host == peer_host
-    byte_s: float = prices.intra_host_byte_s if is_bulk_within_host else prices.byte_s
+    byte_s: float = prices.byte_s
+    if size >= prices.bulk_bytes and rank.host == peer_host:
+        byte_s = max(prices.intra_host_byte_s, prices.min_bulk_s / size)
     return byte_s
 
 
 def _needs_link(prices: Record, rank: Record, peer_host: int, size: int) -> bool:
-    return bool(prices.link_byte_s > 0 and size >= prices.bulk_bytes and rank.host != peer_host)
+    return bool(prices.link_byte_s > 0 and size >= prices.min_link_bytes and rank.host != peer_host)
 
 
 def _queue_for_link(prices: Record, links_free_s: Array, rank: Record, size: int) -> float:

@@ -16,6 +16,7 @@ Accept queues never overflow here, and every rank has a CPU of its own. The loop
 `emucoll.sim.message_kernels`. This module is pure.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -26,7 +27,7 @@ from emucoll.collectives.driver import CHUNK_BYTES, PEER_CHUNK_BYTES
 from emucoll.collectives.schedule import Schedule, keeps_connections
 from emucoll.collectives.script import Script
 from emucoll.sim import message_kernels as kernels
-from emucoll.sim.cost import BULK_BYTES, Costs
+from emucoll.sim.cost import Costs
 from emucoll.sim.event_heap import empty_heap
 from emucoll.sim.kernels import Kernel, one_record, read_only
 from emucoll.sim.script_path import ScriptTimes
@@ -104,7 +105,7 @@ class MessageSimulation:
         self.busy_s: npt.NDArray[np.float64] = ranks["busy_s"]
         """The seconds that each rank's CPU has worked."""
         self._links_free_s = np.zeros(int(hosts.max()) + 1)
-        self._has_links = costs.link_byte_s > 0
+        self._min_link_bytes = costs.min_link_bytes if costs.link_byte_s else math.inf
         self._frames, self._jitter = frames, jitter
         self._opening = np.array([HELLO_BYTES, *frames])
         rack_s, handshake_s = costs.intra_rack_latency_s, costs.handshake_latency_s
@@ -121,7 +122,9 @@ class MessageSimulation:
             byte_s=costs.byte_s,
             intra_host_byte_s=costs.byte_within_host_s,
             link_byte_s=costs.link_byte_s,
-            bulk_bytes=BULK_BYTES,
+            bulk_bytes=costs.bulk_bytes,
+            min_link_bytes=costs.min_link_bytes,
+            min_bulk_s=costs.min_bulk_s,
             window_bytes=costs.window_bytes,
             write_bytes=PEER_CHUNK_BYTES,
             read_bytes=CHUNK_BYTES,
@@ -155,7 +158,7 @@ class MessageSimulation:
         n, arrivals_s = len(self._ranks), np.full((2, len(sizes)), kernels.NONE, np.float64)
         done_s = np.zeros(len(order))
         arrays = self._prices, self._ranks, *inputs, *arrivals_s, done_s, self._links_free_s
-        if self._has_links and sizes.max(initial=0) >= BULK_BYTES:
+        if sizes.max(initial=0) >= self._min_link_bytes:
             cursors = np.full(n, kernels.NONE, kernels.CURSOR)
             runnable = np.arange(n - 1, -1, -1)
             scratch = empty_heap(n), runnable, cursors, np.empty(len(order), np.int32)

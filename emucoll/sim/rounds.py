@@ -23,7 +23,7 @@ from emucoll.collectives.rings import HEADER_BYTES, Ring
 from emucoll.collectives.schedule import NEXT, PREV, Exchange, Line, Part, Schedule, both_ways
 from emucoll.errors import UsageError
 from emucoll.sim import round_kernels
-from emucoll.sim.cost import BULK_BYTES, Costs
+from emucoll.sim.cost import Costs
 from emucoll.sim.kernels import Kernel, one_record
 from emucoll.sim.steady import Band, Hop, band, predict
 
@@ -88,23 +88,28 @@ class Wiring:
             self._latencies_s[line] = latencies_between(self._hosts, senders, self._costs)
         return self._latencies_s[line]
 
-    def bulk_byte_s(self, lines: Set[Line], other_lines: Set[Line]) -> dict[Line, Times]:
-        """Return for each of a lane's `lines` the seconds per byte of each rank's bulk writes.
-        `other_lines` are those of other lanes, which use the same links.
+    def busy_s(self, line: Line, size: int, lines: Set[Line], other_lines: Set[Line]) -> Times:
+        """Return how long each rank's write of `size` bytes on one of a lane's `lines` keeps its
+        interface busy. `other_lines` are those of other lanes, which use the same links.
 
-        If a host's link needs longer for a round than a rank's own interface, the rank's writes to
-        other hosts are stretched until both take equally long.
+        If a host's link needs longer for a round than a rank's own CPU and interface, the rank's
+        writes to other hosts are stretched until both take equally long.
         """
         hosts, costs = self._hosts, self._costs
-        is_remote = {line: hosts != np.roll(hosts, -line) for line in {*lines, *other_lines}}
-        own_s = {
-            line: np.where(is_remote[line], costs.byte_s, costs.byte_within_host_s)
-            for line in lines
-        }
+        is_remote = {each: hosts != np.roll(hosts, -each) for each in {*lines, *other_lines}}
+        remote_s = local_s = size * costs.byte_s
+        if size >= costs.bulk_bytes:
+            local_s = max(size * costs.byte_within_host_s, costs.min_bulk_s)
+        own_s = {each: np.where(is_remote[each], remote_s, local_s) for each in lines}
+        if size < costs.min_link_bytes:
+            return own_s[line]
         writes_by_host = np.bincount(hosts, weights=sum(is_remote.values()))
-        excess_s = np.maximum(0.0, writes_by_host[hosts] * costs.link_byte_s - sum(own_s.values()))
-        remote_writes = np.maximum(1, sum(is_remote[line] for line in lines))
-        return {line: own_s[line] + is_remote[line] * excess_s / remote_writes for line in lines}
+        link_s = writes_by_host[hosts] * size * costs.link_byte_s
+        cpu_s = 0.0 if costs.has_size_threshold else costs.send_s
+        excess_s = np.maximum(0.0, link_s - cpu_s - sum(own_s.values()))
+        remote_writes = np.maximum(1, sum(is_remote[each] for each in lines))
+        stretched_s: Times = own_s[line] + is_remote[line] * excess_s / remote_writes
+        return stretched_s
 
 
 def wires(hosts: npt.NDArray[np.int64], costs: Costs) -> Wiring:
@@ -277,13 +282,17 @@ class _RoundShape:
         """Return how long each message keeps a network interface busy, as a row for the message.
         The rows have a time for each rank, or one for all if hosts make no difference.
         """
-        sizes: Times = np.array(self.sizes, dtype=np.float64)[:, None]
-        hosts_matter = costs.link_byte_s > 0 or costs.intra_host_byte_s is not None
-        if not hosts_matter or max(self.sizes) < BULK_BYTES:
-            return costs.byte_s * sizes
-        by_line = wiring.bulk_byte_s(set(self.lines), self.other_lines)
-        bulk_s = np.array([by_line[line] for line in self.lines])
-        return np.where(sizes < BULK_BYTES, costs.byte_s, bulk_s) * sizes
+        same_s: Times = costs.byte_s * np.array(self.sizes, dtype=np.float64)[:, None]
+        if not costs.link_byte_s and costs.intra_host_byte_s is None:
+            return same_s
+        lines = set(self.lines)
+        by_rank_s = np.array(
+            [
+                wiring.busy_s(line, size, lines, self.other_lines)
+                for line, size in zip(self.lines, self.sizes, strict=True)
+            ]
+        )
+        return same_s if (by_rank_s == same_s).all() else by_rank_s
 
     def _band(self, n: int, costs: Costs, wiring: Wiring, slow: Mapping[int, float]) -> Band | None:
         """Return one round as a `Band`, or None where a round can't be expressed as one."""

@@ -79,8 +79,8 @@ def test_large_messages_within_a_host_win(is_computed: bool) -> None:
 
 
 @BOTH_WAYS
-@pytest.mark.parametrize(("record_bytes", "expected_s"), [(4095, 4095 / 1e5), (4096, 4096 / 2e5)])
-def test_only_bulk_writes_depend_on_hosts(
+@pytest.mark.parametrize(("record_bytes", "expected_s"), [(4095, 4095 / 2e5), (4096, 4096 / 2e5)])
+def test_writes_within_a_host_have_its_bandwidth(
     record_bytes: int, expected_s: float, is_computed: bool
 ) -> None:
     options = {"allgather": "recursive-doubling", "record_bytes": record_bytes}

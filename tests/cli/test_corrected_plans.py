@@ -105,3 +105,21 @@ def test_a_baseline_from_before_shared_links_is_checked_without_them(
     assert "older-cluster" not in ended.warnings
     (after,) = (gate for gate in ended.document["gates"] if gate["metric"] == "total_s")
     assert after["candidate"] == after["base"] > 1.1 * before["base"]
+
+
+@pytest.mark.ci
+def test_a_baseline_from_before_small_writes_used_the_link_keeps_its_times(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    stored = shutil.copytree(CHECKOUT / "tests" / "released" / "0f29caee", tmp_path / "stored")
+
+    def totals() -> list[tuple[float, float]]:
+        document = emucoll("check", "checks/small-writes.toml", "--json", cwd=stored).document
+        assert document["verdict"] == "pass"
+        gates = (gate for gate in document["gates"] if gate["metric"] == "total_s")
+        return [(gate["base"], gate["candidate"]) for gate in gates]
+
+    before = totals()
+    assert len(before) == 2 and all(new == pytest.approx(old, rel=1e-12) for old, new in before)
+    assert emucoll("check", "checks/small-writes.toml", "--update", cwd=stored).exit_code == 0
+    assert totals()[0][0] != before[0][0], "the correction matters for this run"

@@ -33,3 +33,9 @@ def test_the_site_builds_in_strict_mode(repository: Path, tmp_path: Path) -> Non
     assert built.returncode == 0, built.stderr
     assert "emucoll run" in (tmp_path / "index.html").read_text()
     assert "class Tree" in (tmp_path / "repository/examples/tree.py.html").read_text()
+
+
+def test_the_python_reference_has_the_hosts_of_a_job() -> None:
+    text = next(page for page in GENERATED_PAGES if page.name == "python.md").read_text()
+    section = text.partition("### Job\n")[2].partition("\n### ")[0]
+    assert all(f"- `{name}" in section for name in ("hosts:", "leaders:", "host(", "host_ranks("))

@@ -55,7 +55,7 @@ from emucoll.sim.script_path import ScriptTimes
 from emucoll.spans import PER_CLIENT, SpanLog
 from emucoll.trace import Timed, Unmetered
 from emucoll.wire.nccl import UniqueId, root_ranks
-from emucoll.wire.tcpstore import Request
+from emucoll.wire.tcpstore import Op, Request
 
 WORKER = "worker 0"
 """The name under which all ranks are reported, as if one worker had run them."""
@@ -275,7 +275,11 @@ class SimulatedCluster:
                 client = self.ranks[channel.peer.network.number]
                 if self.trace.names[client.phase] == step.phase:
                     return
-        channel.network.cpu.spend(self.loop.time(), channel.network.costs.batch.store_s(request))
+        assert self.store is not None
+        is_read = request.op is Op.MULTI_GET
+        value_bytes = self.store.state.value_bytes(request.keys) if is_read else 0
+        seconds = channel.network.costs.batch.store_s(request, value_bytes)
+        channel.network.cpu.spend(self.loop.time(), seconds)
 
     @property
     def is_store_up(self) -> bool:

@@ -3,12 +3,13 @@ result whose numbers are all marked as simulated.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import INTERRUPTED, UNDECIDED
+from emucoll.harness.formatting import format_duration
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.saving import lock_directory
@@ -52,6 +53,10 @@ from emucoll.plans.revisions import FIRST_LOOP_COSTS_S, FIRST_REVISION
 
 MIN_BYTES_PER_RANK = 2048
 """Less than any simulated rank needs: its task and its state take more before it has started."""
+_SCAN_OF_WAITER_S = 22e-9
+"""PyTorch 2.13's store took 0.74 s more when 8,192 clients were woken and closed one by one."""
+_NOTABLE_SHARE = 0.1
+"""A smaller share of a run's time is well within the model's other errors."""
 
 
 def check_virtual_options(spec: Spec) -> None:
@@ -169,6 +174,20 @@ def _simulate(
         return result
 
 
+def _warn_of_closes(simulator: VirtualRun) -> Iterator[RunWarning]:
+    """Warn if the real store would lose much time to clients that leave while others wait."""
+    if simulator.store is None:
+        return
+    seconds = simulator.store.state.waiters_at_closes * _SCAN_OF_WAITER_S
+    if seconds > _NOTABLE_SHARE * simulator.loop.time():
+        yield RunWarning(
+            code="store-closes",
+            text=f"PyTorch's store would need about {format_duration(seconds)} more than was "
+            "simulated. Whenever a client that has waited closes its connection, that store goes "
+            "through all clients that still wait.",
+        )
+
+
 def _run_and_collect(simulator: VirtualRun) -> RunResult:
     """Run the simulation, and return its result together with what it cost this machine."""
     resolved, spec = simulator.resolved, simulator.spec
@@ -189,6 +208,7 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
         warnings = workspace.warnings
     else:
         outcome = simulator.run()
+    warnings = [*warnings, *_warn_of_closes(simulator)]
     simulation = Simulation(
         seconds=time.monotonic() - start_s,
         cpu_s=cpu_s() - cpu_before_s,

@@ -107,7 +107,10 @@ def store_load_s(load: StoreLoad, costs: Costs) -> float:
     keys = max(1, round(load.keys / load.calls))  # of the mean call
     batch = (bytes(round(load.key_bytes / max(1.0, load.keys))),) * keys
     request_s = store_read_s(costs) + has_reply * costs.send_s
-    served_s = sum(request_s + costs.batch.store_s(Request(op, batch)) for op in ops)
+    value_bytes = 0.0
+    if load.op == "get":
+        value_bytes = max(0.0, load.nbytes - len(ops) * load.key_bytes) / load.calls
+    served_s = sum(request_s + costs.batch.store_s(Request(op, batch), value_bytes) for op in ops)
     served_s += load.nbytes / load.calls * costs.byte_s
     waited_s = len(ops) * (costs.send_s + has_reply * (2 * costs.latency_s + costs.recv_s))
     waited_s += costs.batch.client_s(len(ops) * (keys - 1), (load.op == "get") * (keys - 1))

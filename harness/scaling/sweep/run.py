@@ -43,7 +43,6 @@ from emucoll.harness.scaling.sweep.spec import (
 from emucoll.harness.scaling.sweep.store import HOW_TO_RESUME, RunLibrary
 from emucoll.harness.scaling.sweep.verdict import explain_failures
 from emucoll.harness.scaling.sweep.workloads import sweep_of
-from emucoll.harness.spec.profiles.clusters import first_revision_of
 from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.workloads import workload_of
@@ -280,7 +279,7 @@ def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[R
     }.values()
     if _mixes_cluster_revisions(results):
         text = (
-            "Some runs were simulated before the built-in clusters were corrected, so their times "
+            "Some runs were simulated before the model of clusters was corrected, so their times "
             "may not fit the others. To repeat them, choose another --out."
         )
         warnings.append(RunWarning(code="older-cluster", text=text))
@@ -375,7 +374,4 @@ def _mixes_cluster_revisions(results: Mapping[Point, RunResult]) -> bool:
     for point, result in results.items():
         if result.simulation is not None and point.spec.cluster is not None:
             revisions.setdefault(point.spec.cluster, set()).add(result.simulation.cluster_revision)
-    return any(
-        len(seen) > 1 and first_revision_of(cluster) != cluster
-        for cluster, seen in revisions.items()
-    )
+    return any(len(seen) > 1 for seen in revisions.values())

@@ -56,6 +56,9 @@ def _describe_key(
             origin = f"Range: {low} to {high}. {origin}"
         setting = f"{name} = {_to_toml(value, key.kind)}"
         if name in HOST_BANDWIDTHS and not profile.files:
+            if value.low < value.high:
+                limits = f'low = {_quote(low)}, high = {_quote(high)}, assumption = "see above"'
+                setting = f"{name} = {{ value = {_to_toml(value, key.kind)}, {limits} }}"
             remark = f"{key.meaning} A file does not inherit it from a built-in cluster."
             return [*prose(remark), *prose(origin), setting]
         return [*prose(key.meaning), *prose(origin), f"# {setting}"]

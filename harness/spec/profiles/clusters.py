@@ -48,6 +48,7 @@ NEW_GROUP_S = {"pytorch.new_group": 10e-6, "pytorch.new_group_rank": 160e-9}
 BATCH_S = {
     "store.parse": 120e-9,
     "store.lookup": 370e-9,
+    "store.copy": 1.2e-9,
     "store.client_send": 550e-9,
     "store.client_receive": 4.3e-6,
 }
@@ -60,8 +61,9 @@ _OPTIONAL_KEYS = {name for name, key in KEYS.items() if key.example is not None}
 """The keys that may be missing."""
 WITHOUT_HOST_BANDWIDTHS = "".join(f"+{key}=none" for key in HOST_BANDWIDTHS)
 """After the name of a built-in cluster, this gives the cluster as it was before it had them."""
-CLUSTER_REVISION = 2
-"""The revision of the built-in clusters. `first_revision_of` says what the first one lacked."""
+CLUSTER_REVISION = 3
+"""The revision of the built-in clusters and their model. `as_of_revision` has the changes."""
+_SECOND_MODEL = "+model_revision=2"
 MAX_CONNECT_RETRIES = 100_000
 LINEAR_SYN_RETRIES_SINCE = 6, 5
 """The Linux release since which a SYN is first sent again every second, and no longer only at
@@ -276,6 +278,7 @@ class Cluster:
             is_old_kernel=self.has_old_syn_retries,
         )
         loopback_bandwidth = values.get("network.loopback_bandwidth")
+        is_older = values.get("model_revision", CLUSTER_REVISION) < CLUSTER_REVISION
         return Costs(
             latency_s=values["latency.between_hosts"],
             intra_host_latency_s=values["latency.within_host"],
@@ -288,12 +291,14 @@ class Cluster:
             batch=BatchCosts(
                 parse_s=values["store.parse"],
                 lookup_s=values["store.lookup"],
+                copy_s=0.0 if is_older else values["store.copy"],
                 client_send_s=values["store.client_send"],
                 client_receive_s=values["store.client_receive"],
             ),
             byte_s=1 / values["network.bandwidth"],
             intra_host_byte_s=None if loopback_bandwidth is None else 1 / loopback_bandwidth,
             link_byte_s=1 / values.get("network.link_bandwidth", math.inf),
+            has_size_threshold=is_older,
             connect_s=values["cpu.connect"],
             accept_s=values["cpu.accept"],
             listen_s=values["cpu.listen"],
@@ -304,11 +309,17 @@ class Cluster:
         )
 
 
-def first_revision_of(name: str) -> str:
-    """Return the name of a cluster with the changes that undo revision 2 of the built-in ones. That
-    revision gave all of them a link that a host's ranks share, which files do not inherit, and gave
-    the two smaller ones the store's measured cost, which files do. Raises UsageError.
+def as_of_revision(name: str, revision: int) -> str:
+    """Return the name of a cluster with the changes that undo later revisions. Raises UsageError.
+
+    Revision 3 lets small writes use the link, and the store copy the values of a long batch.
+    Revision 2 gave the built-in clusters that link, which files do not inherit, and gave the two
+    smaller ones the store's measured cost, which files do.
     """
+    if revision >= CLUSTER_REVISION:
+        return name
+    if revision == 2:
+        return name + _SECOND_MODEL
     changes = WITHOUT_HOST_BANDWIDTHS if split_changes(name)[0] in bundled_names(FOLDER) else ""
     store_read, added_store_read = (
         find_cluster(cluster, 1).profile.values.get("cpu.store_read")
@@ -317,7 +328,7 @@ def first_revision_of(name: str) -> str:
     # A value includes its source, so the same number from elsewhere is not equal to it.
     if store_read == added_store_read:
         changes += "+cpu.store_read=none"
-    return name + changes
+    return name + changes + _SECOND_MODEL
 
 
 def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:

@@ -1,6 +1,8 @@
 """What the keys of a user's batch cost in virtual time."""
 
 import re
+import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -131,3 +133,56 @@ def test_the_store_looks_up_each_key_of_a_users_formation(
     options = {"np": 8, "formation": f"{__name__}:{name}", "allgather": "recursive-doubling"}
     free, costly = (run_with(tmp_path, cost, **options).total_s for cost in (None, "lookup"))
     assert costly - free == pytest.approx(lookups * 1e-3, rel=0.01)
+
+
+def read_large_values(store: Any, rank: int, world_size: int) -> None:
+    keys = [f"key/{index:05}" for index in range(8192)]
+    for key in keys:
+        store.set(key, bytes(2328))
+    began_s = time.monotonic()
+    store.multi_get(keys)
+    # PyTorch 2.13's store took 0.35 s. Without copies, the model gives less than half of that.
+    assert 0.35 / 2 < time.monotonic() - began_s < 0.35 * 2
+
+
+@pytest.mark.ci
+def test_a_long_multi_get_copies_its_values_again() -> None:
+    result = run(spec(np=1, world="virtual", program=f"{__name__}:read_large_values"))
+    assert result.ok, result.error
+
+
+@pytest.mark.parametrize(("value_bytes", "real_s"), [(28, 0.05), (2328, 0.35), (8192, 2.8)])
+def test_the_time_of_a_multi_get_is_near_that_of_the_real_store(
+    value_bytes: int, real_s: float
+) -> None:
+    """The times were measured for 8,192 keys with PyTorch 2.13 on loopback."""
+    request = Request(Op.MULTI_GET, tuple(b"/key/%07d" % index for index in range(8192)))
+    batch = find_cluster("h100-roce-98k", 1).costs().batch
+    assert real_s / 2 < batch.store_s(request, 8192 * value_bytes) < real_s * 2
+
+
+class WakesOneByOne(TcpStoreRing):
+    windowable = False
+
+    async def form(self, rank: Any, job: Any) -> Any:
+        store = await StoreClient.open(rank, job)
+        if rank.rank:
+            await store.wait((b"turn-%d" % (rank.rank - 1),))
+        else:
+            await rank.clock.sleep(0.4)  # until all others wait
+        await store.set(b"turn-%d" % rank.rank, b"")
+        store.close()
+        return await super().form(rank, replace(job, keeps_store=True))  # so nothing else closes
+
+
+@pytest.mark.ci
+def test_a_run_warns_of_the_real_stores_scan_at_each_close() -> None:
+    def warnings(formation: str) -> dict[str, str]:
+        result = run(spec(np=4096, world="virtual", formation=formation, allgather="none"))
+        return {warning.code: warning.text for warning in result.warnings}
+
+    assert "store-closes" not in warnings("tcpstore")
+    # The real store took 0.19 s more.
+    assert re.search(
+        r"about 1[6-9]\d ms more", warnings(f"{__name__}:WakesOneByOne")["store-closes"]
+    )

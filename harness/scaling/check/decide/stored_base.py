@@ -9,7 +9,7 @@ from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.scaling.check.decide.records import RunRecord
 from emucoll.harness.scaling.check.schema import Baseline
 from emucoll.harness.scaling.check.spec import CheckSpec, Run
-from emucoll.harness.spec.profiles.clusters import CLUSTER_REVISION, first_revision_of
+from emucoll.harness.spec.profiles.clusters import CLUSTER_REVISION, as_of_revision
 from emucoll.loading import is_path
 
 
@@ -24,10 +24,11 @@ def older_cluster(baseline: Baseline, run: Run) -> str | None:
     name = run.spec.cluster
     if name is None or baseline.cluster_revision == CLUSTER_REVISION:
         return None
-    older = first_revision_of(name)
-    if is_path(run.spec.formation):  # the keys of its batches took no time then
+    older = as_of_revision(name, baseline.cluster_revision)
+    if baseline.cluster_revision == 1 and is_path(run.spec.formation):
+        # The keys of its batches took no time then.
         older += "+store.parse=0s+store.lookup=0s"
-    return None if older == name else older
+    return older
 
 
 def load_as_base(

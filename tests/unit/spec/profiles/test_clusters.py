@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.profiles.clusters import find_cluster, first_revision_of
+from emucoll.harness.spec.profiles.clusters import as_of_revision, find_cluster
 from tests.cli.command import CHECKOUT
 
 KNOWN = (CHECKOUT / "profiles" / "clusters" / "ethernet-64.toml").read_text()
@@ -62,5 +62,5 @@ def test_a_file_loses_only_an_added_cost_in_the_first_revision(
 ) -> None:
     (file := tmp_path / "mine.toml").write_text(content)
     assert find_cluster(str(file), 1).costs().store_read_s == pytest.approx(18e-6)
-    older = find_cluster(first_revision_of(str(file)), 1)
+    older = find_cluster(as_of_revision(str(file), 1), 1)
     assert older.costs().store_read_s == pytest.approx(store_read_s)

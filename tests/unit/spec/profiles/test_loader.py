@@ -141,4 +141,5 @@ def test_any_line_of_a_template_may_be_uncommented(name: str) -> None:
         for key, value in original.items():
             assert (values[key].value, values[key].words) == (value.value, value.words)
     everything = values_of(write("\n".join(line.removeprefix("#") for line in lines)))
+    del everything["network.link_bandwidth"]  # it keeps its range, as an assumption
     assert all(value.source == "given in mine.toml" for value in everything.values())
