@@ -145,129 +145,131 @@ def accept_pairs(
     return 0
 
 
+MESSAGE = np.dtype(
+    [
+        ("first_arrival_s", np.float64),  # when its first chunk arrives; NONE until it is sent
+        ("last_arrival_s", np.float64),
+        ("size", np.int64),  # in bytes
+        ("sender", np.int32),
+        ("receiver", np.int32),
+    ]
+)
+"""A message of a `Script`."""
+OPERATION = np.dtype(
+    [
+        ("done_s", np.float64),
+        ("entry", np.int32),  # as in `Script.order`: m sends message m, and ~m receives it
+        ("following", np.int32),  # the next operation of the same rank
+    ]
+)
+"""A send or a receive."""
+CURSOR = record_type("operation awaited below", "")
+"""A rank's next operation, and the message that it waits for, which is not sent yet. The ranks that
+can run form a stack, in which each names the one `below` it.
+"""
+
+
 def follow_script(
     all_prices: Records,
     ranks: Records,
-    order: Array,
-    senders: Array,
-    receivers: Array,
-    sizes: Array,
+    messages: Records,
+    operations: Records,
     delays_s: Array,
-    first_arrival_s: Array,
-    last_arrival_s: Array,
-    done_s: Array,
     links_free_s: Array,
     _number: int,
 ) -> int:
-    """Send and receive the messages of a `Script`, whose `sizes` are in bytes. `order` decides who
-    gets a link first, so where links are shared, use `follow_script_in_time`.
-
-    `first_arrival_s` and `last_arrival_s` get the times of each message, and `done_s` the time at
-    which each entry of `order` is done.
+    """Do the operations of a `Script`, and fill in their times and those of the messages. Their
+    order decides who gets a link first, so where links are shared, use `follow_script_in_time`.
     """
-    prices = all_prices[0]
-    writes = 0
-    for position, entry in enumerate(order):
-        # `Script.order` has m for the send of message m, and ~m for its receive.
-        message = max(entry, ~entry)
-        size = sizes[message]
-        if not size:
+    prices, writes = all_prices[0], 0
+    for position in range(len(operations)):
+        operation = operations[position]
+        message = messages[max(operation.entry, ~operation.entry)]
+        if not message.size:
             continue
-        sender, receiver = ranks[senders[message]], ranks[receivers[message]]
-        if entry >= 0:
-            first_arrival_s[message], last_arrival_s[message], writes = _send_message(
-                prices, links_free_s, delays_s, sender, receiver, size, writes
-            )
+        if operation.entry >= 0:
+            writes = _send_message(prices, ranks, links_free_s, delays_s, message, writes)
+            operation.done_s = ranks[message.sender].now_s
         else:
-            first_s, last_s = first_arrival_s[message], last_arrival_s[message]
-            _receive_message(prices, sender, receiver, size, first_s, last_s)
-        done_s[position] = sender.now_s if entry >= 0 else receiver.now_s
+            _receive_message(prices, ranks, message)
+            operation.done_s = ranks[message.receiver].now_s
     return 0
-
-
-CURSOR = record_type("position awaited", "")
-"""Where a rank is in a script: the position in `Script.order` of its next operation, and the
-message that it waits for, which is not sent yet.
-"""
 
 
 def follow_script_in_time(
     all_prices: Records,
     ranks: Records,
-    order: Array,
-    senders: Array,
-    receivers: Array,
-    sizes: Array,
+    messages: Records,
+    operations: Records,
     delays_s: Array,
-    first_arrival_s: Array,
-    last_arrival_s: Array,
-    done_s: Array,
     links_free_s: Array,
     events: Heap,
-    runnable: Array,
     cursors: Records,
-    next_positions: Array,
     _number: int,
 ) -> int:
     """Do what `follow_script` does, but give each link its messages in the order of time. A rank
-    runs ahead until it needs its link, or a message that is not sent yet.
-
-    `first_arrival_s` and the fields of `cursors` begin as NONE. `events` has room for all ranks,
-    and `runnable` is a stack that begins with them all. `next_positions` is scratch space for each
-    entry of `order`.
+    runs ahead until it needs its link, or a message that is not sent yet. `events` has room for all
+    ranks.
     """
     prices, writes = all_prices[0], 0
-    for position in range(len(order) - 1, -1, -1):  # chain the operations of each rank
-        entry = order[position]
-        if sizes[max(entry, ~entry)]:
-            owner = senders[entry] if entry >= 0 else receivers[~entry]
-            next_positions[position] = cursors[owner].position
-            cursors[owner].position = position
-    now_s, runnable_count = -1.0, len(ranks)
-    while runnable_count or pending(events):
-        if runnable_count:
-            runnable_count -= 1
-            index = runnable[runnable_count]
+    _place_cursors(messages, operations, cursors)
+    now_s, runnable = -1.0, 0
+    while runnable != NONE or pending(events):
+        if runnable != NONE:
+            index, runnable = runnable, cursors[runnable].below
         else:
             now_s, _, index = take_next(events)
-        cursor = cursors[index]
-        while cursor.position != NONE:
-            entry = order[cursor.position]
-            message = max(entry, ~entry)
-            size, first_s = sizes[message], first_arrival_s[message]
-            sender, receiver = ranks[senders[message]], ranks[receivers[message]]
-            if entry >= 0:
-                if sender.now_s > now_s and _needs_link(prices, sender, receiver.host, size):
-                    schedule(events, sender.now_s, 0, index)
+        rank, cursor = ranks[index], cursors[index]
+        while cursor.operation != NONE:
+            operation = operations[cursor.operation]
+            number = max(operation.entry, ~operation.entry)
+            message = messages[number]
+            if operation.entry < 0:
+                if message.first_arrival_s == NONE:
+                    cursor.awaited = number
                     break
-                first_arrival_s[message], last_arrival_s[message], writes = _send_message(
-                    prices, links_free_s, delays_s, sender, receiver, size, writes
-                )
-                if cursors[receivers[message]].awaited == message:
-                    runnable[runnable_count] = receivers[message]
-                    runnable_count += 1
-            elif first_s == NONE:
-                cursor.awaited = message
-                break
+                _receive_message(prices, ranks, message)
             else:
-                _receive_message(prices, sender, receiver, size, first_s, last_arrival_s[message])
-            done_s[cursor.position] = ranks[index].now_s
-            cursor.position = next_positions[cursor.position]
+                peer_host = ranks[message.receiver].host
+                if rank.now_s > now_s and _needs_link(prices, rank, peer_host, message.size):
+                    schedule(events, rank.now_s, 0, index)  # another rank may need it earlier
+                    break
+                writes = _send_message(prices, ranks, links_free_s, delays_s, message, writes)
+                if cursors[message.receiver].awaited == number:
+                    cursors[message.receiver].below = runnable
+                    runnable = message.receiver
+            operation.done_s = rank.now_s
+            cursor.operation = operation.following
     return 0
+
+
+def _place_cursors(messages: Records, operations: Records, cursors: Records) -> None:
+    """Chain the operations of each rank, put its cursor at the first, and stack all ranks."""
+    for index in range(len(cursors)):
+        cursor = cursors[index]
+        cursor.operation = cursor.awaited = NONE
+        cursor.below = index + 1 if index + 1 < len(cursors) else NONE
+    for position in range(len(operations) - 1, -1, -1):
+        operation = operations[position]
+        message = messages[max(operation.entry, ~operation.entry)]
+        if message.size:
+            cursor = cursors[message.sender if operation.entry >= 0 else message.receiver]
+            operation.following = cursor.operation
+            cursor.operation = position
 
 
 def _send_message(
     prices: Record,
+    ranks: Records,
     links_free_s: Array,
     delays_s: Array,
-    sender: Record,
-    receiver: Record,
-    size: int,
+    message: Record,
     writes: int,
-) -> tuple[float, float, int]:
-    """Write a message after so many `writes` with jitter. Return when its first and its last chunk
-    arrive, and the new number of such writes.
+) -> int:
+    """Write a message after so many `writes` with jitter, and fill in when it arrives. Return the
+    new number of such writes.
     """
+    sender, receiver, size = ranks[message.sender], ranks[message.receiver], message.size
     latency_s = _latency_s(prices, sender, receiver)
     leaves_s = _write(prices, sender, receiver.host, min(size, prices.write_bytes))
     # The link does not delay the beginning of a message: with windows, ranks take turns at it.
@@ -277,14 +279,16 @@ def _send_message(
         writes += 1
     if _needs_link(prices, sender, receiver.host, size):
         leaves_s = max(leaves_s, _queue_for_link(prices, links_free_s, sender, size))
-    return first_s, max(first_s, leaves_s + latency_s + _jitter_s(delays_s, writes)), writes + 1
+    message.first_arrival_s = first_s
+    message.last_arrival_s = max(first_s, leaves_s + latency_s + _jitter_s(delays_s, writes))
+    return writes + 1
 
 
-def _receive_message(
-    prices: Record, sender: Record, receiver: Record, size: int, first_s: float, last_s: float
-) -> None:
-    """Read a message whose chunks can arrive from `first_s` to `last_s`."""
-    begins_s, window = max(receiver.now_s, first_s), prices.window_bytes
+def _receive_message(prices: Record, ranks: Records, message: Record) -> None:
+    """Read a message that has been sent."""
+    sender, receiver, size = ranks[message.sender], ranks[message.receiver], message.size
+    begins_s, last_s = max(receiver.now_s, message.first_arrival_s), message.last_arrival_s
+    window = prices.window_bytes
     if size > window:
         # Bytes beyond the window leave only as window updates return from the receiver. That
         # takes a round trip for each further window, unless bandwidth is the tighter limit.

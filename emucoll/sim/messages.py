@@ -150,23 +150,23 @@ class MessageSimulation:
         sizes, connected_s = script.sizes * record_bytes, self.now_s.copy()
         # Only the first and the last chunk of a message have a delay.
         writes = np.count_nonzero(sizes) + np.count_nonzero(sizes > PEER_CHUNK_BYTES)
-        order, senders, receivers = map(
-            np.asarray, (script.order, script.senders, script.receivers)
-        )
-        delays_s = self._sample_delays(int(writes))
-        inputs = map(read_only, (order, senders, receivers, sizes, delays_s))
-        n, arrivals_s = len(self._ranks), np.full((2, len(sizes)), kernels.NONE, np.float64)
-        done_s = np.zeros(len(order))
-        arrays = self._prices, self._ranks, *inputs, *arrivals_s, done_s, self._links_free_s
+        messages = np.zeros(len(sizes), kernels.MESSAGE)
+        messages["sender"], messages["receiver"] = script.senders, script.receivers
+        messages["size"], messages["first_arrival_s"] = sizes, kernels.NONE
+        messages["last_arrival_s"] = kernels.NONE
+        operations = np.zeros(len(script.order), kernels.OPERATION)
+        operations["entry"] = script.order
+        delays_s = read_only(self._sample_delays(int(writes)))
+        arrays = self._prices, self._ranks, messages, operations, delays_s, self._links_free_s
         if sizes.max(initial=0) >= self._min_link_bytes:
-            cursors = np.full(n, kernels.NONE, kernels.CURSOR)
-            runnable = np.arange(n - 1, -1, -1)
-            scratch = empty_heap(n), runnable, cursors, np.empty(len(order), np.int32)
+            n = len(self._ranks)
+            scratch = empty_heap(n), np.zeros(n, kernels.CURSOR)
             _FOLLOW_SCRIPT_IN_TIME.run(*arrays, *scratch, steps=len(sizes))
         else:
             _FOLLOW_SCRIPT.run(*arrays, steps=len(sizes))
         np.maximum(self.now_s, self._ranks["drained_s"], out=self.now_s)
-        return ScriptTimes(script, connected_s, done_s, arrivals_s[1], self.now_s)
+        done_s, arrivals_s = operations["done_s"], messages["last_arrival_s"]
+        return ScriptTimes(script, connected_s, done_s, arrivals_s, self.now_s)
 
     def run_schedule(
         self,
