@@ -83,10 +83,8 @@ def diff_working_tree(top: Path, *arguments: str) -> str:
         variables = {"GIT_INDEX_FILE": folder / "index"}
         if entries := "".join(f"{entry}\0" for entry in list_overlooked_entries(top)):
             # An entry that is added anew has neither flags nor times, so git has to read its file.
-            options = "-z", "--index-info"
-            git(
-                top, "update-index", *options, settings=settings, variables=variables, stdin=entries
-            )
+            command = "update-index", "-z", "--index-info"
+            git(top, *command, settings=settings, variables=variables, stdin=entries)
         return git(top, "diff", *arguments, settings=settings, variables=variables)
 
 

@@ -13,7 +13,7 @@ the working tree was made. So its unchanged files are copied, and git writes onl
 import hashlib
 import os
 import shutil
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -131,12 +131,7 @@ def _has_pointers(top: Path, changed: Collection[str]) -> bool:
 
 
 def _write_other_files(
-    source: Path,
-    top: Path,
-    commit: str,
-    copied_entries: Sequence[str],
-    edited: Sequence[str],
-    keeps_pointers: bool,
+    source: Path, top: Path, commit: str, copied: list[str], edited: list[str], keeps_pointers: bool
 ) -> None:
     """Make `top` a checkout of the repository in `source`, and let git write those files of the
     commit that were not copied. With `keeps_pointers`, those of Git LFS get no content.
@@ -144,13 +139,18 @@ def _write_other_files(
     git_dir = source / git(source, "rev-parse", "--git-dir")
     common_dir = source / git(source, "rev-parse", "--git-common-dir")
     _link_to_repository(top, git_dir, common_dir, commit)
+    # Before it downloads a file, Git LFS looks in the `lfs` beside an alternate folder of objects.
+    alternate = top / ".git" / "alternate"
+    (alternate / "objects").mkdir(parents=True)
+    store = common_dir / git(source, "config", "--default=lfs", "lfs.storage")
+    (alternate / "lfs").symlink_to(store)
     # The user's own git folder makes the files, because the keys of filters and the settings of
     # `includeIf` go with it. Only the index and the work tree are written.
     variables: dict[str, str | Path] = {
         "GIT_DIR": git_dir,
         "GIT_WORK_TREE": top,
         "GIT_INDEX_FILE": top / ".git" / "index",
-        "GIT_ALTERNATE_OBJECT_DIRECTORIES": _link_to_lfs_store(source, top, common_dir),
+        "GIT_ALTERNATE_OBJECT_DIRECTORIES": alternate / "objects",
         "GIT_LFS_SKIP_SMUDGE": "1" if keeps_pointers else "0",
     }
     settings = [
@@ -165,7 +165,7 @@ def _write_other_files(
         # A user who pulls single files has turned the filter off, with `--skip` or with patterns.
         settings.append("filter.lfs.process=git-lfs filter-process")
         settings += ["lfs.fetchInclude=", "lfs.fetchExclude="]
-    entries = "".join(f"{entry}\0" for entry in copied_entries)
+    entries = "".join(f"{entry}\0" for entry in copied)
     # With this setting, git takes the copies for unchanged without passing them to a filter.
     trusting = ["core.ignoreStat=true"]
     options = "-z", "--index-info"
@@ -179,17 +179,6 @@ def _write_other_files(
         restore = "--ignore-skip-worktree-bits", "--pathspec-from-file=-", "--pathspec-file-nul"
         variables["GIT_LITERAL_PATHSPECS"] = "1"
         git(top, "restore", *restore, settings=settings, variables=variables, stdin=names)
-
-
-def _link_to_lfs_store(source: Path, top: Path, common_dir: Path) -> Path:
-    """Return an alternate folder of objects with which Git LFS reads the user's store before it
-    downloads a file. It looks only in the `lfs` beside such a folder, wherever the store is.
-    """
-    store = common_dir / git(source, "config", "--default=lfs", "lfs.storage")
-    alternate = top / ".git" / "alternate"
-    (alternate / "objects").mkdir(parents=True)
-    (alternate / "lfs").symlink_to(store)
-    return alternate / "objects"
 
 
 def _link_to_repository(top: Path, git_dir: Path, common_dir: Path, commit: str) -> None:
