@@ -16,7 +16,7 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
 from types import ModuleType
-from typing import Literal, NamedTuple, NoReturn
+from typing import Any, Literal, NamedTuple
 
 RULES_FILE, LOG_SUFFIX = "rules.json", ".log"
 MARKS_MODULE = "emucoll_line_marks"
@@ -93,10 +93,11 @@ class CheckoutFinder:
     that is the repository's code from outside the checkout.
     """
 
-    def __init__(self, rules: Rules, log: Callable[[Event, str, str], None]) -> None:
-        """`log` is called with an event, a module's name and a file."""
-        self._rules = rules
-        self._log = log
+    def __init__(
+        self, rules: Rules, log: Callable[[Event, str, str], None], folder: str | None = None
+    ) -> None:
+        """`log` is called with an event, a module's name and a file. `folder` gets new bytecode."""
+        self._rules, self._log, self._folder = rules, log, folder
         # The parents of dotted names, such as `a` and `a.b` for `a.b.c`, are namespace packages.
         self._namespaces = {
             name.rsplit(".", depth)[0]
@@ -130,8 +131,11 @@ class CheckoutFinder:
             file = _module_file(spec)
         if spec is not None and file is not None:
             self._log("loaded", name, file)
-            if self._rules.is_in_checkout(file):
-                _avoid_stale_bytecode(spec)
+            # Unchanged submodules are shared, so the base imports from the working tree, too.
+            is_users = is_inside(file, [self._rules.working_tree]) and "/site-packages/" not in file
+            is_source = type(spec.loader) is SourceFileLoader
+            if is_source and (is_users or self._rules.is_in_checkout(file)):
+                spec.loader = _PrivateCacheLoader(name, str(spec.origin), self._folder)
         return spec
 
     def _redirect(
@@ -220,26 +224,29 @@ class CheckoutFinder:
         return None
 
 
-class _UncachedLoader(SourceFileLoader):
-    """Compiles the source. Without a file's time, Python neither reads nor writes its bytecode."""
-
-    def path_stats(self, path: str) -> NoReturn:
-        raise OSError(f"the bytecode of {path} may be stale")
-
-
-def _avoid_stale_bytecode(spec: ModuleSpec) -> None:
-    """Python takes bytecode as current if the source has kept its size, and its time in whole
-    seconds. After a quick edit by a script, a check would run the earlier code and pass it.
+class _PrivateCacheLoader(SourceFileLoader):
+    """Writes bytecode below `folder`, if there is one, since a `__pycache__` would make git call
+    the user's repository or submodule modified. The user's own bytecode is still read.
     """
-    loader = spec.loader
-    if type(loader) is not SourceFileLoader or spec.cached is None:
-        return
-    try:
-        edited_s, compiled_s = posix.stat(loader.path).st_mtime, posix.stat(spec.cached).st_mtime
-    except OSError:  # there is no bytecode yet
-        return
-    if int(edited_s) <= compiled_s <= edited_s:
-        spec.loader = _UncachedLoader(loader.name, loader.path)
+
+    def __init__(self, name: str, path: str, folder: str | None) -> None:
+        super().__init__(name, path)
+        self._folder = folder
+
+    def get_data(self, path: str) -> bytes:
+        if str(path).endswith(".pyc"):
+            if self._folder is not None and os.path.exists(f"{self._folder}/bytecode/{path}"):
+                return super().get_data(f"{self._folder}/bytecode/{path}")
+            # Python takes bytecode as current if the source has kept its size, and its time in
+            # whole seconds. After a quick edit, a check would run the earlier code and pass it.
+            edited_s, compiled_s = posix.stat(self.path).st_mtime, posix.stat(path).st_mtime
+            if int(edited_s) <= compiled_s <= edited_s:
+                raise OSError(f"{path} may be stale")
+        return super().get_data(path)
+
+    def set_data(self, path: str, data: Any, **options: Any) -> None:
+        if self._folder is not None:
+            super().set_data(f"{self._folder}/bytecode/{path}", data, **options)
 
 
 def _module_file(spec: ModuleSpec | None) -> str | None:
@@ -303,7 +310,7 @@ def _install(folder: str) -> None:
             sys.path.insert(sys.path.index(entry), counterpart)
     if os.path.exists(os.path.join(folder, f"{MARKS_MODULE}.py")):
         import_module(MARKS_MODULE).install(folder)
-    sys.meta_path.insert(0, CheckoutFinder(rules, log))
+    sys.meta_path.insert(0, CheckoutFinder(rules, log, folder))
 
 
 def _run_hidden_sitecustomize(folder: str) -> None:

@@ -2,6 +2,7 @@
 says which version it is, and a real interpreter prints it.
 """
 
+import importlib
 import os
 import py_compile
 import shutil
@@ -15,8 +16,12 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.scaling.check.checkouts.loaded_files import ImportAudit
 from emucoll.harness.scaling.check.checkouts.sources import Repository
-from emucoll.harness.scaling.check.checkouts.worktrees import temporary_worktree, working_tree
-from tests.repositories import add_submodule, commit, pip_install, project_file, write
+from emucoll.harness.scaling.check.checkouts.worktrees import (
+    importing_from_working_tree,
+    temporary_worktree,
+    working_tree,
+)
+from tests.repositories import add_submodule, commit, git, pip_install, project_file, write
 
 PROBE = """
 import importlib, sys
@@ -213,12 +218,33 @@ def test_a_submodule_is_shared_only_while_it_is_unchanged(top: Path, tmp_path: P
         words("built", top / "library")
 
 
+@pytest.mark.ci
+def test_imports_leave_no_bytecode_in_the_repository(
+    top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+    monkeypatch.delenv("PYTHONPYCACHEPREFIX", raising=False)
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    commit(tmp_path / "library", {"helper.py": OLD})
+    commit(top, {"mine.py": "from helper import WORD\n"})
+    add_submodule(top, tmp_path / "library")
+    assert words("mine", top, top / "library") == ["old", "old"]
+    assert git(top, "status", "--porcelain") == ""
+
+    monkeypatch.syspath_prepend(top / "library")
+    with importing_from_working_tree():
+        importlib.import_module("helper")
+    del sys.modules["helper"]
+    assert git(top, "status", "--porcelain") == ""
+
+
 def test_an_edit_within_a_second_of_an_import_is_not_hidden_by_bytecode(top: Path) -> None:
     commit(top, {"mine.py": OLD})
     source, second = top / "mine.py", 1_700_000_000
     os.utime(source, (second, second + 0.1))
     by_time = py_compile.PycInvalidationMode.TIMESTAMP
     bytecode = py_compile.compile(str(source), invalidation_mode=by_time)
+    assert bytecode is not None
     os.utime(bytecode, (second, second + 0.2))
     source.write_text(NEW)
     os.utime(source, (second, second + 0.3))
