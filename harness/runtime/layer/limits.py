@@ -24,15 +24,28 @@ _LIMITS = {
     os.strerror(errno.ENOSPC): _FULL,
     os.strerror(errno.EDQUOT): _FULL,
 }
-_ANY_LIMIT = re.compile("|".join(map(re.escape, _LIMITS)))
-_PATH = re.compile(r"(?<=['\"\u2018])[^'\"\u2019:,]*/[^'\"\u2019]*|[^\s'\"\u2018]*/[^\s'\":,]*")
+_ERROR_BY_SPELLING = {
+    # Go has the words of glibc in lower case. Rust, Node.js and musl also have words of their own.
+    **{error.lower(): error for error in _LIMITS},
+    "read-only filesystem or storage medium": _READ_ONLY,
+    "readonlyfilesystem": _READ_ONLY,
+    "value too large for data type": _FOREIGN,
+    "cross-device link": os.strerror(errno.EXDEV),
+    "resource busy": os.strerror(errno.EBUSY),
+    "too many symbolic links": os.strerror(errno.ELOOP),
+}
+_ANY_LIMIT = re.compile("|".join(map(re.escape, _ERROR_BY_SPELLING)))
+"""Matches a line that was put into lower case."""
+_QUOTED_PATH = r"(?<=['\"\u2018])[^'\"\u2019:,]*/(?:(?!: )[^'\"\u2019])*(?=['\"\u2019]|$)"
+"""Quotes with a colon and a blank in them hold a whole message, as in a structured log."""
+_PATH = re.compile(rf"{_QUOTED_PATH}|[^\s'\"\u2018]*/[^\s'\":,]*")
 _FULL_BYTES = 1 << 16
 """A file system refuses writes a few blocks before it has none left."""
 
 
 def lines_with_limits(text: str) -> list[str]:
     """Return the lines of a message or of output that `explain_limit` may have to explain."""
-    return list(filter(_ANY_LIMIT.search, text.splitlines()))
+    return [line for line in text.splitlines() if _ANY_LIMIT.search(line.lower())]
 
 
 def explain_limit(lines: Iterable[str], confinement: Confinement, has_failed: bool) -> str | None:
@@ -40,7 +53,7 @@ def explain_limit(lines: Iterable[str], confinement: Confinement, has_failed: bo
     refused write counts, because programs get around the other errors.
     """
     for line in lines:
-        error = _ANY_LIMIT.findall(line)[0]
+        error = _ERROR_BY_SPELLING[_ANY_LIMIT.findall(line.lower())[0]]
         possible_cause = f'The error "{error}" may come from the overlay that guards your files.'
         if error in (_READ_ONLY, _FOREIGN):
             # A message may begin with its program's path, and names a source before its target.
