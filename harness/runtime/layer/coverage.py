@@ -67,38 +67,30 @@ def plan_confinement(
     if os.environ.get(CONFINE_VARIABLE, "").strip().lower() in ("off", "0", "no", "false"):
         raise NotConfined(f"{CONFINE_VARIABLE} is off. To confine it, unset that variable")
     named = [folder for folder in map(nearest_folder, paths) if not _NEVER.match(folder)]
-    tops = [os.getcwd(), *(f for f in without_system_paths(named) if f not in scratch_folders())]
+    scratch, caches = scratch_folders(), cache_folders()
+    tops = [os.getcwd(), *(path for path in without_system_paths(named) if path not in scratch)]
     linked, foreign = _survey(tops, bypasses)
     # Libraries fill caches in the home directory, and Python writes bytecode beside its modules.
     modules = () if is_sparing else sys.path
-    caches = cache_folders()
-    usual = map(nearest_folder, [os.path.expanduser("~"), *scratch_folders(), *caches, *modules])
+    usual = map(nearest_folder, [os.path.expanduser("~"), *scratch, *caches, *modules])
     on_the_way = with_parents([*tops, *named, *linked, *foreign, *usual])
-    used = {*tops, *linked}
 
-    # Only root may cover a folder that has mounts below it, and not in every container.
-    for may_divide in (False, True) if os.geteuid() == 0 else (True,):
+    # Only root may cover a folder that has mounts below it, and not in every container. If the
+    # kernel refuses that, a second plan divides such folders and covers their subfolders.
+    attempts = (False, True) if os.geteuid() == 0 else (True,)
+    for may_divide in attempts:
         tree = _MountTree(on_the_way, may_divide)
-        reasons = {path: why for path, why in tree.parts() if not is_within_any(path, bypasses)}
-        possible = [path for path, why in reasons.items() if why == _LEFT_OUT]
-        possible.sort(key=lambda path: path.count("/"))
-        wanted = [path for path in possible if path in on_the_way]
-        wanted += (path for path in possible if is_within_any(path, used))
-        if not is_sparing:
-            wanted += (path for path in possible if tree.is_local(path) and not _SYSTEM.match(path))
-        usable = (path for path in dict.fromkeys(wanted) if os.access(f"{path}/.", os.X_OK))
-        folders = tuple(sorted(islice(usable, _MAX_FOLDERS)))
-        read_only = tuple(item for item in reasons.items() if item[0] not in folders)
-        plan = Confinement(folders, read_only)
-        if name := _FAILING.get(tree.kind_of(trials)):
-            reason = _BAD_STATE.format(f"it is on {name}")
-            plan = plan.without_overlays(dict.fromkeys(folders, reason))
+        plan = tree.choose_overlays({*tops, *linked}, bypasses, is_sparing)
+        undivided = [folder for folder in plan.folders if folder in tree.inner_mount]
+        if file_system := _FAILING.get(tree.kind_of(trials)):
+            reason = _BAD_STATE.format(f"it is on {file_system}")
+            plan = plan.without_overlays(dict.fromkeys(plan.folders, reason))
         plan = _try(Layer(f"{trials}/{may_divide}"), plan)
-        if not any(plan.why_read_only(folder) for folder in folders if folder in tree.inner_mount):
+        if not any(plan.why_read_only(folder) for folder in undivided):
             break
-    covered = (path for path in on_the_way - {*plan.folders} if plan.why_read_only(path) is None)
+
+    covered = [path for path in on_the_way - {*plan.folders} if plan.why_read_only(path) is None]
     # Without an overlay, each earlier entry of a cache needs a mount that guards it.
-    scratch = scratch_folders()
     for folder in filter(plan.why_read_only, caches):
         is_small = len(entries_of(folder, MAX_ENTRIES_OF_FOLDER)) < MAX_ENTRIES_OF_FOLDER
         if is_small and not any(is_within(top, folder) for top in tops):
@@ -152,6 +144,23 @@ class _MountTree:
     def is_local(self, folder: str) -> bool:
         """Return whether a folder is on a file system that answers at once."""
         return self.kind_of(folder) in _LOCAL
+
+    def choose_overlays(
+        self, used: set[str], bypasses: Sequence[str], is_sparing: bool
+    ) -> Confinement:
+        """Return the folders that should get an overlay, and why each other one is read-only."""
+        reasons = {path: why for path, why in self.parts() if not is_within_any(path, bypasses)}
+        possible = [path for path, why in reasons.items() if why == _LEFT_OUT]
+        possible.sort(key=lambda path: path.count("/"))
+        # The number of overlays is limited, so those that the job most likely needs come first.
+        wanted = [path for path in possible if path in self._on_the_way]
+        wanted += [path for path in possible if is_within_any(path, used)]
+        if not is_sparing:
+            wanted += [path for path in possible if self.is_local(path) and not _SYSTEM.match(path)]
+        usable = (path for path in dict.fromkeys(wanted) if os.access(f"{path}/.", os.X_OK))
+        folders = tuple(sorted(islice(usable, _MAX_FOLDERS)))
+        read_only = tuple((path, why) for path, why in reasons.items() if path not in folders)
+        return Confinement(folders, read_only)
 
     def parts(self) -> Iterator[tuple[str, str]]:
         """Yield folders that make up the whole tree, each with the reason for being read-only."""
