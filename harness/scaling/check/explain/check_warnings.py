@@ -51,14 +51,13 @@ def collect_warnings(
     """Return the warnings about what was checked, and about comparisons that were left out.
     `shared` are the uncommitted files that both sides have run.
     """
+    warnings = _about_files(found)
     texts = _about_code(found, runs, shared) | _about_baseline(found) | _about_comparisons(found)
-    warnings = [RunWarning(code=code, text=text) for code, text in texts.items()]
-    return [
-        *_about_files(found),
-        *warnings,
-        *runs.kept.warnings,
-        *runs.libraries.warnings(found.evidence.baseline),
-    ]
+    for code, text in texts.items():
+        warnings.append(RunWarning(code=code, text=text))
+    warnings += runs.kept.warnings
+    warnings += runs.libraries.warnings(found.evidence.baseline)
+    return warnings
 
 
 def _about_code(found: Findings, runs: Collector, shared: Collection[str]) -> dict[str, str]:
@@ -124,7 +123,8 @@ def _about_comparisons(found: Findings) -> dict[str, str]:
             "values need a base that runs at the same time. Add --base REF, or add --force to "
             "compare them with the baseline anyway."
         )
-    if varying := ", ".join(dict.fromkeys(found.timing_dependent)):
+    if found.timing_dependent:
+        varying = ", ".join(dict.fromkeys(found.timing_dependent))
         texts["timing-dependent"] = (
             f"The counts of {varying} depend on timing, so the gates "
             "leave out retries and calls whose number varies."
@@ -134,20 +134,24 @@ def _about_comparisons(found: Findings) -> dict[str, str]:
                 ' To gate all calls, use world = "virtual" without charge-cpu, which repeats '
                 "exactly."
             )
-    if missing := ", ".join(found.missing_in_base):
+    if found.missing_in_base:
+        missing = ", ".join(found.missing_in_base)
         texts["new-metrics"] = f"These metrics were skipped because the base lacks them: {missing}."
     # The check goes on if the base fails a run because it lacks a feature of the candidate.
-    if new_runs := [record for record in found.records if record.base_failure is not None]:
+    new_runs = [record.run for record in found.records if record.base_failure is not None]
+    if new_runs:
         texts["new-runs"] = (
             f"The base lacks code, files or options for {len(new_runs)} of "
             f"{pluralize(len(found.records), 'run')}, so their comparisons were skipped."
         )
-        observed = (found.evidence.observed("candidate", new.run)[0] for new in new_runs)
-        if files := {file for seen in observed for file in seen.files_missing_in_base}:
+        files: set[str] = set()
+        for run in new_runs:
+            files.update(found.evidence.observed("candidate", run)[0].files_missing_in_base)
+        if files:
             texts["new-runs"] += f" It does not have {join_words(sorted(files))}."
-    law_runs = (select_runs(gate, found.records) for gate in spec.gates if gate.kind == "law")
-    for records in law_runs:
-        if switch := explain_real_switch(record.run.spec for record in records):
+    for gate in spec.gates:
+        specs = [record.run.spec for record in select_runs(gate, found.records)]
+        if gate.kind == "law" and (switch := explain_real_switch(specs)):
             texts["real-switch"] = f"{switch} A law gate needs {MIN_SIZES} sizes in one series."
     return texts
 
@@ -156,12 +160,13 @@ def _about_files(found: Findings) -> list[RunWarning]:
     """Return the warnings of this check's runs about the user's files."""
     warnings = {}
     for seen in found.evidence.observations:
-        for warning in () if seen.is_kept else seen.result.warnings:
+        if seen.is_kept:  # An earlier check has made this run.
+            continue
+        for warning in seen.result.warnings:
+            # Either side can harm real files. Of other warnings, the candidate's last is enough.
+            is_about_code = warning.code in (FILES_CHANGED, NOT_CONFINED, READ_ONLY)
             if warning.code in (CHECKPOINT_CHANGED, REAL_FILES_CHANGED):
                 warnings[warning.text] = warning
-            elif (
-                warning.code in (FILES_CHANGED, NOT_CONFINED, READ_ONLY)
-                and seen.side == "candidate"
-            ):
+            elif is_about_code and seen.side == "candidate":
                 warnings[warning.code] = warning
     return list(warnings.values())
