@@ -115,6 +115,8 @@ class _DryComm(Comm):
             run.new_messages += (rank, peer, self._chain, len(bounds))
             run.new_bounds += bounds
             run.new_order.append(number)
+            sites = run.script.sites
+            run.script.site_numbers.append(sites.setdefault(self._call_site, len(sites)))
             if label:
                 run.script.labels.append(label)
             receiver, message = run.comms[peer], (number, blocks, self._chain + 1, self._call_site)

@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.collectives.blocks import Blocks
+from emucoll.collectives.comm import CallSite
 
 
 class Operation(NamedTuple):
@@ -49,6 +50,9 @@ class Script:
         """All operations, each after all that it waits for: m sends message m, ~m receives it."""
         self.labels: list[str] = []
         """The call that has made each operation, if `DryRun.locate` has named them."""
+        self.sites: dict[CallSite, int] = {}
+        self.site_numbers = array("i")
+        """For each message, the number that `sites` gives the call which has sent it."""
         self.rounds = 0
         """The length of the longest chain of messages in which each waits for the one before."""
         self.bounds = array("i")

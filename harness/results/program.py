@@ -6,8 +6,8 @@ import msgspec
 
 
 class ProgramCall(msgspec.Struct, frozen=True, kw_only=True):
-    """One operation at one line of your program, or of a Python package that it uses. The numbers
-    are summed over all ranks.
+    """One operation at one line of your program or AllGather, or of a Python package that it uses.
+    The numbers are summed over all ranks.
     """
 
     file: str
@@ -15,7 +15,7 @@ class ProgramCall(msgspec.Struct, frozen=True, kw_only=True):
     function: str
     operation: str
     """The name of a store method or a stream method, or one of `sleep`, `lock`, `connect` and
-    `socket`.
+    `socket`. For an AllGather, it is `send`.
     """
     code: str | None = None
     """The text of the line."""

@@ -62,6 +62,8 @@ QUANTITY_BY_COUNT = {
     # Messages are not counted by line, so these two are close but not exact.
     "ranks.messages": Quantity("messages", lambda call: _messages(call, call.sent_bytes)),
     "store.messages": Quantity("replies", lambda call: _messages(call, call.received_bytes)),
+    "allgather.messages": Quantity("messages", attrgetter("calls")),
+    "allgather.bytes": SENT,
 }
 
 

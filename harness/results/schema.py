@@ -12,7 +12,7 @@ import msgspec
 
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.library import Library
-from emucoll.harness.results.program import ProgramResult
+from emucoll.harness.results.program import ProgramCall, ProgramResult
 from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.results.stacks import Stacks
@@ -190,6 +190,8 @@ class AllGather(msgspec.Struct, frozen=True, kw_only=True):
     """`transfers` divided by `reads`."""
     note: str | None = None
     """A caveat about what this AllGather cannot show."""
+    sends: list[ProgramCall] = []
+    """For a coroutine, the messages that each call in its code sends, apart from empty ones."""
     driver: Literal["compiled", "python", "both"] | None = None
     """Whether compiled code or Python ran the steps. It is None in virtual time."""
     compiled_ranks: int | None = None

@@ -2,8 +2,9 @@
 measured here.
 """
 
+import linecache
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -11,9 +12,12 @@ import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
 
+from emucoll.collectives import CoroutineAllGather
+from emucoll.collectives.comm import line_of
 from emucoll.harness.exit_codes import OK, WRONG
 from emucoll.harness.results import schema
 from emucoll.harness.results.environment import Environment
+from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import (
     AllGather,
     Descriptors,
@@ -31,6 +35,7 @@ from emucoll.harness.results.work import Work, sum_work
 from emucoll.harness.runtime.external.endpoints import external_servers
 from emucoll.harness.runtime.outcome import BringUp, Outcome, Placement
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
+from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.runtime.ranks.initialization import BOOTSTRAP
 from emucoll.harness.runtime.result.warnings import MERGED_BLOCKS_NOTE, regime_warnings
 from emucoll.harness.runtime.rpc.messages import (
@@ -42,7 +47,7 @@ from emucoll.harness.runtime.rpc.messages import (
 )
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
-from emucoll.plans.steps import REST, Plan
+from emucoll.plans.steps import REST, Gather, Plan
 from emucoll.spans import PEER_STORE
 from emucoll.trace import IDLE
 
@@ -364,7 +369,27 @@ def _summarize_allgather(resolved: Resolved, index: int, finished: list[Finished
         writes=sum(worker.writes for worker in finished) if is_only_step else None,
         blocks_per_read=transfers / reads if reads else None,
         note=MERGED_BLOCKS_NOTE if schedule.flow == "cut-through" else None,
+        sends=list(count_sends(gather, n)),
     )
+
+
+def count_sends(gather: Gather, n: int) -> Iterator[ProgramCall]:
+    """Yield what each call of a coroutine sends in a job of `n` ranks. A schedule has no calls."""
+    if not isinstance(gather.schedule, CoroutineAllGather):
+        return
+    script = gather.schedule.script(n)
+    for site, number in script.sites.items():
+        sizes = script.sizes[np.asarray(script.site_numbers) == number]
+        file, line = line_of(site)
+        yield ProgramCall(
+            file=short_path(file),
+            line=line,
+            function=site[0].co_qualname if site else "",
+            operation="send",
+            code=linecache.getline(file, line).strip() or None,
+            calls=int(np.count_nonzero(sizes)),
+            sent_bytes=int(sizes.sum()) * gather.record_bytes,
+        )
 
 
 def _summarize_phases(

@@ -7,6 +7,7 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 
 from emucoll.harness.results.library import Library
+from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import Document, JobFailure, StoreContent
 from emucoll.harness.results.script import ScriptResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
@@ -65,6 +66,8 @@ class SizeRun(msgspec.Struct, frozen=True, kw_only=True):
     """In a finished run, what all ranks together have done in your code, such as `allgather.bytes`
     or `program.requests`.
     """
+    sends: list[ProgramCall] = []
+    """In a finished run, what each call of your AllGather has sent."""
     computing_s: dict[str, float] = {}
     """The sampled CPU time of all ranks together, by the source code of each of your lines."""
     allgather_s: float | None = None
@@ -193,6 +196,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The time that the job would gain without both. Only results up to 0.8.0 have it."""
     kind: Literal["measured", "simulated"]
     """Whether the law was fitted to measured or to simulated amounts."""
+    simulated_at_target: bool | None = None
+    """True if the target size itself was simulated. Results up to 0.8.0 have None."""
     cause: str | None = None
     """Why this cost arises, if it is a known bottleneck."""
     known_fix: str | None = None
@@ -220,6 +225,7 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     location: str | None = None
     """The line of your program whose count or time this entry describes, as `file:line`."""
     kind: Literal["measured", "simulated"]
+    """How `values` were found. The value at the target may still be projected from them."""
     unit: str
     """The unit of the values, which is `s` or `B`. It is empty for counts."""
     sizes: list[int]

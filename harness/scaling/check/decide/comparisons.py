@@ -217,6 +217,8 @@ def _judge_once(
         result = blame_script_line(gate, result, counted_lines)
     elif result.verdict == "fail" and calls:
         result = blame_line(gate, result, calls)
+    elif result.verdict == "fail" and all(record.sends.candidate for record in group):
+        result = blame_line(gate, result, {n: record.sends for n, record in by_size.items()})
     if group[0].is_at_target:
         result = replace(result, name=f"{result.name}, at the target")
     return result, series, left_out

@@ -20,6 +20,7 @@ from emucoll.harness.results.program_lines import (
     changed_lines,
     quantity_of,
 )
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.decide.gates import MetricSeries, Values
 from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.check.spec import Gate
@@ -28,6 +29,8 @@ BEYOND_TIMING = 2.0
 """A count that varies is judged all the same if the candidate's lowest is more than this many times
 the base's highest.
 """
+_OTHER_TRAFFIC = ProgramCall(file="", line=0, function="", operation="other")
+"""It stands for what the ranks send outside of an AllGather's calls, as in their formation."""
 Site = tuple[str, str]
 """An operation, and the function that calls it."""
 
@@ -124,6 +127,18 @@ def _count_by_site(quantity: Quantity, run: Sequence[ProgramCall]) -> Counter[Si
     return counts
 
 
+def sends_of(result: RunResult) -> list[ProgramCall]:
+    """Return the calls of a run's AllGathers, if they have any. The rest of the ranks' traffic is
+    a last call without a line, so that no send is blamed for a rise in the formation.
+    """
+    sends, work = [call for gather in result.allgathers for call in gather.sends], result.work.ranks
+    if not sends or work is None:
+        return []
+    messages = (work.messages or 0) - sum(call.calls for call in sends)
+    sent_bytes = (work.bytes or 0) - sum(call.sent_bytes for call in sends)
+    return [*sends, replace(_OTHER_TRAFFIC, calls=messages, sent_bytes=sent_bytes)]
+
+
 def allowed_growth(result: GateResult, smaller: int, larger: int) -> float:
     """Return the factor by which a `law` gate lets its metric grow between two sizes."""
     order = ORDERS[str(result.bound)]
@@ -147,7 +162,7 @@ def blame_line(gate: Gate, result: GateResult, calls: Mapping[int, Calls]) -> Ga
         changes = changed_lines(quantity, base[-1] if base else [], candidate[-1])
         sizes = "", ""
     rise = next((change for change in changes if change.candidate > change.base), None)
-    if rise is None:
+    if rise is None or rise.operation == _OTHER_TRAFFIC.operation:
         return result
     text = rise.describe(*sizes)
     if gate.grows is None and not base:

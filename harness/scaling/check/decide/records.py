@@ -14,7 +14,7 @@ from emucoll.harness.results.metrics import (
 )
 from emucoll.harness.results.schema import RunResult, StoreContent
 from emucoll.harness.results.script_lines import line_costs
-from emucoll.harness.scaling.check.decide.programs import Calls
+from emucoll.harness.scaling.check.decide.programs import Calls, sends_of
 from emucoll.harness.scaling.check.decide.scripts import ScriptLines
 from emucoll.harness.scaling.check.evidence import CheckEvidence
 from emucoll.harness.scaling.check.spec import Run
@@ -38,6 +38,8 @@ class RunRecord:
     """The base's first failed result."""
     calls: Calls = field(default_factory=lambda: Calls([], []))
     """A program's calls by line, which belong to the metrics of `base` and `candidate`."""
+    sends: Calls = field(default_factory=lambda: Calls([], []))
+    """The same for the sends of an AllGather that is a coroutine."""
     script_lines: ScriptLines = field(default_factory=lambda: ScriptLines([], []))
     """The same for a script."""
     latest: RunResult | None = None
@@ -112,6 +114,9 @@ class RunRecord:
         for side, result in zip(self.calls, (base, candidate), strict=True):
             if result is not None and result.program is not None:
                 side.append(result.program.calls)
+        for side, result in zip(self.sends, (base, candidate), strict=True):
+            if result is not None and result.ok and (sends := sends_of(result)):
+                side.append(sends)
         if base is not None and base.ok:
             self.base.append(extract_metrics(base))
         elif base is not None:

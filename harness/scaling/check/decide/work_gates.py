@@ -13,6 +13,7 @@ from emucoll.harness.scaling.check.decide.comparisons import (
 )
 from emucoll.harness.scaling.check.decide.gates import MetricSeries, Values, judge
 from emucoll.harness.scaling.check.decide.profile_gates import Profiles
+from emucoll.harness.scaling.check.decide.programs import Calls, blame_line
 from emucoll.harness.scaling.check.decide.records import RunRecord
 from emucoll.harness.scaling.check.default_gates import WORK_ROWS
 from emucoll.harness.scaling.check.spec import Gate
@@ -45,6 +46,9 @@ def compare_work(
         result = judge(gate, MetricSeries(row.metric, "" if is_count else "s", series, values))
         if not is_count:
             result = replace(result, note=_describe_allgathers(base, candidate))
+        elif result.verdict == "fail":
+            sends = Calls([base.sends] if base.sends else [], [candidate.sends])
+            result = blame_line(gate, result, {base.n: sends})
         is_outweighed = result.verdict == "fail" and is_count and is_faster
         yield Comparison(result, [], "constant-rise" if is_outweighed else None)
 

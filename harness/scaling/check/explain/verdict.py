@@ -327,10 +327,11 @@ def describe_line(gates: Sequence[GateResult]) -> str:
     best = _most_telling(gates)
     metrics = join_words(list(dict.fromkeys(gate.metric for gate in gates)))
     # The note on a cost does not say why the job fails.
-    explaining = [*filter(is_broken_run, gates), best]
+    subject, explaining = best.location, [*filter(is_broken_run, gates), best]
+    if best.metric.startswith("allgather"):
+        # The gate on an AllGather's time has no line of its own, and its note adds to the counts'.
+        subject, explaining = "The change", list(gates)
     notes = " ".join(dict.fromkeys(gate.note for gate in explaining if gate.note))
-    # The gates on an AllGather know only the nearest changed line.
-    subject = "The change" if best.metric.startswith("allgather") else best.location
     return one_line(f"{subject} fails {len(gates):,} gates, on {metrics}. {notes}")
 
 

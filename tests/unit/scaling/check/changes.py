@@ -128,6 +128,22 @@ async def allgather(comm):
     for member in members:
         await comm.send(member, comm.have)
 """
+_IN_CHUNKS = """
+def chunks(nranks):
+    return 1
+
+async def allgather(comm):
+    n, me, distance = comm.nranks, comm.rank, 1
+    while distance < n:
+        count = min(distance, n - distance)
+        starts = range(0, count, -(-count // chunks(n)))
+        for start in starts:
+            blocks = comm.wrap(range(me + start, me + min(count, start + starts.step)))
+            await comm.send((me - distance) % n, blocks)
+        for start in starts:
+            await comm.recv((me + distance) % n)
+        distance *= 2
+"""
 CHANGES = {
     "program-harmless": Change(PROGRAM, PROGRAM.replace("a/", "address/"), _TARGET),
     "program-dead-branch": _edited(
@@ -199,6 +215,16 @@ CHANGES = {
     ),
     "allgather-resends": Change(
         _PODS, _PODS.replace("(after, fresh,", "(after, comm.have,"), "--allgather mine:allgather"
+    ),
+    "allgather-chunks": Change(
+        _IN_CHUNKS,
+        _IN_CHUNKS.replace("return 1", "return 4"),
+        "--allgather mine:allgather --max-np 256",
+    ),
+    "allgather-chunks-when-large": Change(
+        _IN_CHUNKS,
+        _IN_CHUNKS.replace("return 1", "return 4 if nranks > 1000 else 1"),
+        "--allgather mine:allgather --target 1024",
     ),
     "allgather-flat-broadcast": Change(
         _PODS,

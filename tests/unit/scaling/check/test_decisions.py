@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from emucoll.harness.report.text import render_summary
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.decide.decision import decide, next_runs
 from emucoll.harness.scaling.check.explain.report import build_report
 from emucoll.harness.scaling.check.schema import RULES, CheckResult
@@ -44,6 +45,8 @@ CASES = {
     "formation-stale-keys": ("fail", "works"),
     "allgather-host-of-one": ("fail", "works"),
     "allgather-resends": ("fail", "bound"),
+    "allgather-chunks": ("fail", "bound"),
+    "allgather-chunks-when-large": ("fail", "bound"),
     "allgather-flat-broadcast": ("fail", "bound"),
     "allgather-slower-lookup": ("fail", "bound"),
     "allgather-larger-steps": ("pass", "bound"),
@@ -97,6 +100,8 @@ def test_verdict_and_rule(name: str) -> None:
         ("program-quadratic-loop", "target.computation_s", "sum("),
         ("program-exposed-computation", "target.waiting_s", "sleep(rank / 100)"),
         ("allgather-host-of-one", "failed", "members[-1]"),
+        ("allgather-chunks", "ranks.messages", "comm.send("),
+        ("allgather-chunks-when-large", "allgather.messages", "comm.send("),
         ("allgather-flat-broadcast", "target.waiting_s", "comm.send(leader,"),
     ],
 )
@@ -165,6 +170,34 @@ def test_an_allgather_is_judged_by_its_own_bytes_and_time() -> None:
     assert failed == {"allgather.bytes", "allgather_at_once_s"}
     more_bytes = gates["allgather.bytes"].candidate - gates["allgather.bytes"].base
     assert more_bytes == 192 * sum(range(191)) * 512 * 28
+
+
+@pytest.mark.parametrize(
+    ("name", "n", "steps"),
+    [("allgather-chunks", 256, 8), ("allgather-chunks-when-large", 1024, 10)],
+)
+def test_the_verdict_names_the_send_that_is_split_into_chunks(
+    name: str, n: int, steps: int
+) -> None:
+    """The first two steps have only 1 and 2 blocks to split. The others send 4 chunks."""
+    evidence = recorded.load(name)
+    gates = decide(evidence).gates
+    result = CheckResult(ok=False, spec=evidence.spec, verdict="fail", gates=gates)
+    text = " ".join(render_summary(build_report(result)).split())
+    assert f"messages went from {n * steps:,} to {n * (1 + 2 + 4 * (steps - 2)):,}." in text
+    assert "The largest change is at mine.py:12: await comm.send(" in text
+
+
+def test_a_send_is_not_blamed_for_a_larger_rise_in_the_formation() -> None:
+    evidence = recorded.load("allgather-chunks")
+    for seen in evidence.observations:
+        if seen.side == "candidate" and isinstance(seen.result, RunResult) and seen.result.ok:
+            ranks = seen.result.work.ranks
+            seen.result.work = replace(
+                seen.result.work, ranks=replace(ranks, messages=10 * ranks.messages)
+            )
+    failed = [gate for gate in decide(evidence).gates if gate.verdict == "fail"]
+    assert {(gate.metric, gate.location) for gate in failed} == {("ranks.messages", None)}
 
 
 def test_a_slower_lookup_of_addresses_is_not_blamed_on_a_line_of_the_allgather() -> None:

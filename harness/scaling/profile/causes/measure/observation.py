@@ -149,10 +149,11 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The CPU time that they have saved."""
     calls: list[ProgramCall] = []
     counts: dict[str, int] = {}
+    sends: list[ProgramCall] = []
     allgather_s: float | None = None
     allgather_at_once_s: float | None = None
     store_content: StoreContent | None = None
-    """`SizeRun` describes these four."""
+    """`SizeRun` describes these five."""
     collisions: list[Collision] = []
     memory: MemoryOfRank | None = None
     executed_statements: list[tuple[str, int]] = []

@@ -51,6 +51,7 @@ def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
         run,
         reached_s=observation.reached_s,
         counts=observation.counts,
+        sends=observation.sends,
         computing_s=dict(computing_s),
         allgather_s=observation.allgather_s,
         allgather_at_once_s=observation.allgather_at_once_s,

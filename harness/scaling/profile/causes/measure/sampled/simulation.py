@@ -24,6 +24,7 @@ from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.results.work import sum_work
 from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes, rss_bytes
+from emucoll.harness.runtime.result.assemble import count_sends
 from emucoll.harness.runtime.simulation.progress import describe_places
 from emucoll.harness.runtime.simulation.run import describe_store
 from emucoll.harness.runtime.simulation.strategy import is_vectorized
@@ -324,8 +325,10 @@ class SampledSimulation:
             is_steady = not any(
                 call.retries or call.is_background for call in self._run.program_calls()
             )
+            gathers, n = self._run.plan.gathers, self._request.n
             self.end(
                 "finished",
+                sends=[call for gather in gathers for call in count_sends(gather, n)],
                 counts=count_work(self._run.resolved, work) if is_steady else {},
                 allgather_s=time_allgather(self._run),
                 allgather_at_once_s=self._time_allgather_at_once(),
