@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple, Self, TypeAlias
 from emucoll.harness.results.analysis.curves import Curve, Estimate, add_up
 from emucoll.harness.results.analysis.growth import Noise, fit_growth
 from emucoll.harness.scaling.profile.known_bottlenecks import Bottleneck
+from emucoll.harness.scaling.profile.phases import parse_group_phase
 from emucoll.harness.scaling.profile.schema import (
     UNITS,
     Experiment,
@@ -110,12 +111,15 @@ class Quantity:
         if self.kind == "simulated" and not laws:  # programs may read its first entry
             laws = [self.growth.law]
         has_range = self.has_figure and self.is_projected
+        # The times of process groups come from a model at every size, as the verdict says.
+        is_projected = self.is_projected or parse_group_phase(self.phase) is not None
         return {
             "entity": self.entity,
             "phase": self.phase,
             "resource": self.resource,
             "function": self.function,
             "kind": self.kind,
+            "simulated_at_target": self.kind == "simulated" and not is_projected,
             "law": self.growth.law,
             "laws": laws,
             "exponent": exponent,
@@ -134,7 +138,6 @@ class Quantity:
             unit=self.unit,
             sizes=list(self.values),
             values=list(map(float, self.values.values())),
-            simulated_at_target=self.kind == "simulated" and not self.is_projected,
         )
 
 

@@ -29,7 +29,7 @@ def profile_tables(result: ProfileResult, spec: ProfileSpec) -> list[Table | Non
                 *(
                     format_quantity(figure.at_target, figure.unit),
                     _format_range(figure),
-                    figure.kind,
+                    _kind_at_target(figure),
                 ),
             )
             for figure in figures
@@ -76,6 +76,12 @@ def format_exponent(fit: Finding | GrowthFigure) -> str:
     return text
 
 
+def _kind_at_target(fit: Finding | GrowthFigure) -> str:
+    """Return the `kind`, unless that would pass off a fit to smaller simulations as simulated."""
+    is_projected = fit.simulated_at_target is False or fit.at_target_low is not None
+    return "projected" if fit.kind == "simulated" and is_projected else fit.kind
+
+
 def _format_range(figure: GrowthFigure) -> str | None:
     low, high = figure.at_target_low, figure.at_target_high
     if low == high:
@@ -99,7 +105,8 @@ def _findings_table(findings: Sequence[Finding], target: int) -> Table:
         # There is a share for each complexity if several fit equally well, and else a single one.
         shares = " or ".join(f"{share:.1%}" for share in finding.shares_by_law.values())
         shares = shares or format_or_dash(finding.share_at_target, ".1%")
-        rows.append((*subject, *growth, amount, _restate_amount(finding), shares, finding.kind))
+        kind = _kind_at_target(finding)
+        rows.append((*subject, *growth, amount, _restate_amount(finding), shares, kind))
     numbers = (f"at {target:,}", "equivalent to", "share", "kind")
     caption = f"The findings at {target:,} ranks, starting with the worst."
     units = {UNITS.get(finding.resource) for finding in findings if _restate_amount(finding)}

@@ -10,7 +10,7 @@ from emucoll.harness.results.analysis.curves import LINEAR, QUADRATIC
 from emucoll.harness.results.schema import HotKey
 from emucoll.harness.scaling.profile import known_bottlenecks as known
 from emucoll.harness.scaling.profile.conclusion import conclude
-from emucoll.harness.scaling.profile.costs import Costs
+from emucoll.harness.scaling.profile.costs import Costs, JobCost
 from emucoll.harness.scaling.profile.emulated.phase_costs import Evidence, PhaseTimes, phase_costs
 from emucoll.harness.scaling.profile.known_bottlenecks import (
     BottleneckQuery,
@@ -22,6 +22,7 @@ from emucoll.harness.scaling.profile.phases import GROUPS, MERGED_GATHERS
 from emucoll.harness.scaling.profile.schema import Finding, PathSegment, ProfileResult
 from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.tables import profile_tables
 from emucoll.loading import find_plan
 from emucoll.sim.path import What
 
@@ -70,6 +71,28 @@ def test_a_simulated_phase_is_reported_with_its_source_location() -> None:
     assert finding.share_at_target == 1.0
     assert finding.location == "rings.py:7 in Ring.exchanges"
     assert "The code is at rings.py:7" in finding.text
+
+
+@pytest.mark.parametrize(
+    ("phase", "extrapolated_size", "kind"),
+    [
+        (RING[1], None, "simulated"),
+        (RING[1], TARGET, "projected"),
+        ("groups.tp.bootstrap", None, "projected"),
+    ],
+)
+def test_only_a_simulation_of_the_target_is_called_simulated(
+    phase: str, extrapolated_size: int | None, kind: str
+) -> None:
+    seconds = {n: 1e-4 * n for n in (*SIZES, TARGET)}
+    times = PhaseTimes("rank", phase, seconds, {}, extrapolated_size=extrapolated_size)
+    time, spec = times.quantity(TARGET), evidence({}).spec
+    result = ProfileResult(ok=False, spec=spec)
+    conclude(result, Costs(costs=[JobCost(amount=time)], quantities=[time]))
+    rows = [row for table in profile_tables(result, spec) if table for row in table.rows]
+    assert [row[-1] for row in rows] == [kind, kind]
+    for fit in (*result.findings, *result.figures):
+        assert (fit.kind, fit.simulated_at_target) == ("simulated", kind == "simulated")
 
 
 @pytest.mark.parametrize("seen", [0.75, 0.3])
