@@ -10,6 +10,7 @@ from types import FrameType
 
 import pytest
 
+from emucoll.harness.scaling.profile.causes.measure.sampled import samplers
 from emucoll.harness.scaling.profile.causes.measure.sampled.line_timer import LineTimer
 from emucoll.harness.scaling.profile.causes.measure.sampled.samplers import CpuSampler
 from emucoll.harness.scaling.profile.causes.users_lines import Stack
@@ -97,6 +98,27 @@ def test_the_slow_lines_get_the_samples_wherever_these_land(
     file.write_text(source)
     slow = {number for number, line in enumerate(source.splitlines(), 1) if line.endswith("slow")}
     assert lines_with_samples(file, ranks, items, repeats) == slow
+
+
+@pytest.mark.parametrize(("own_samples", "expected_mib"), [(1, 2), (5, 10), (13, 26)])
+def test_a_line_gets_only_the_memory_that_was_gained_while_it_ran(
+    own_samples: int, expected_mib: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """The process gains 2 MiB in each of 13 samples. The first ones show emucoll at work."""
+    file = tmp_path / "ranks.py"
+    file.write_text("import sys\ndef rank():\n    return sys._getframe()\n")
+    users_frame = runpy.run_path(str(file))["rank"]()
+    taken = 0
+    monkeypatch.setattr(samplers, "thread_time", lambda: taken * 0.004)
+    monkeypatch.setattr(samplers, "rss_bytes", lambda: taken * 2 * 2**20)
+    growths: list[tuple[int, int]] = []
+    sampler = CpuSampler(
+        lambda *_: None, lambda stack, size: growths.append((stack[-1].number, size))
+    )
+    for frame in [None] * (13 - own_samples) + [users_frame] * own_samples:
+        taken += 1
+        sampler.sample(frame)
+    assert growths == [(3, expected_mib * 2**20)]
 
 
 def test_the_timing_of_lines_ends_within_a_generator_expression() -> None:

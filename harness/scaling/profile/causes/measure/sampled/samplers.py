@@ -49,7 +49,7 @@ class CpuSampler:
     ) -> None:
         """`on_computation` gets each sample of the user's own work, with its seconds. `on_memory`
         is called now and then, with the stack of such work if there is any, and the growth of
-        the process's memory since the last call.
+        the process's memory since the last call, as far as only such work was sampled.
         """
         self._on_computation, self._on_memory = on_computation, on_memory
         self._sampled_until_s = self._memory_read_s = thread_time()
@@ -80,6 +80,10 @@ class CpuSampler:
             if working is not None:
                 self._on_computation(working_stack, seconds)
                 self._refine_if_slow(working, seconds)
+        if not working_stack:
+            # emucoll itself can gain hundreds of MiB in a second, which belong to no line.
+            with self.paused():
+                self._rss_bytes = rss_bytes()
         if now_s > self._memory_read_s + _MEMORY_INTERVAL_S:
             before_bytes = self._rss_bytes
             self._rss_bytes = rss_bytes()
