@@ -26,6 +26,16 @@ def warnings_of(document: dict[str, Any]) -> dict[str, str]:
     return {warning["code"]: warning["text"] for warning in document["warnings"]}
 
 
+@pytest.mark.ci
+def test_an_endless_loop_in_large_jobs_is_undecided(emucoll: Commands, tmp_path: Path) -> None:
+    source = "def main(store, rank, n):\n    while n > 32 and rank == 3: pass\n"
+    (tmp_path / "endless.py").write_text(source)
+    options = ("--program", "endless:main", "--target", 64, "--budget", "3s", "--json")
+    ended = emucoll("profile", *options, cwd=tmp_path)
+    assert ended.exit_code == 4, ended.err
+    assert "endless.py:2" in ended.error["evidence"]
+
+
 @pytest.mark.full
 def test_a_program_with_real_sockets_is_answered_from_sockets_alone(emucoll: Commands) -> None:
     ended = emucoll("profile", *program("real_socket"), *TINY, "--target", 98_304, cwd=CHECKOUT)

@@ -138,7 +138,10 @@ class SampledRun:
             if attempt == _MAX_ATTEMPTS:
                 skipping = replace(skipping, is_final=True)
             self._start_again(skipping)
-            observation = self._wait_for_attempt(should_go_on)
+            earlier, observation = observation, self._wait_for_attempt(should_go_on)
+            if observation.ending == "stopped" and not observation.busy:
+                # The time ran out during the new start, so only the earlier attempt knows the line.
+                observation = replace(earlier, ending="stopped")
         if self._whole_code_fits(observation):
             self._start_again(Skipping(is_final=True))
             last = self._wait_for_attempt(should_go_on)
