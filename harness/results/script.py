@@ -118,6 +118,8 @@ class ScriptGroups(ScriptLine, frozen=True, kw_only=True):
     """The number of ranks in the largest group."""
     is_used: bool
     """True if a real rank called a collective on one of them."""
+    communicators: int | None = None
+    """The communicators that NCCL creates for them in the whole job."""
     seconds: float | None = None
     """The simulated time to connect them on the cluster. It does not include the CPU time of the
     calls that create them, which is part of the script's own.

@@ -26,6 +26,7 @@ class LineCost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     user_location: str | None = None
     """The line of your own code that led there."""
     groups: int = 0
+    communicators: int | None = None
     collectives: int = 0
     collective_bytes: int = 0
     received_bytes: int = 0
@@ -112,7 +113,8 @@ def line_costs(script: ScriptResult) -> list[LineCost]:
 
 def _line_costs(script: ScriptResult) -> Iterator[LineCost]:
     for groups in script.groups:
-        yield _cost(groups, "new_group", groups.seconds, groups=groups.count)
+        made = {"groups": groups.count, "communicators": groups.communicators}
+        yield _cost(groups, "new_group", groups.seconds, **made)
     for call in script.collectives:
         yield _cost(
             call,

@@ -166,6 +166,24 @@ def test_same_script_in_two_commits_is_noticed(check: Check, tmp_path: Path) -> 
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize(("in_base", "says"), [(0, True), (None, False)])
+def test_added_communicators_are_named(check: Check, in_base: int | None, says: bool) -> None:
+    """Both sides create a group for each host. Earlier releases did not count communicators."""
+
+    def groups(n: int, communicators: int | None) -> RunResult:
+        line: dict[str, Any] = {"location": "train.py:1", "function": "f", "backend": "nccl"}
+        line |= {"kind": "host", "init": "first_use", "is_used": bool(communicators)}
+        return ran(groups=[ScriptGroups(count=n // 8, size=8, communicators=communicators, **line)])
+
+    ended = check(lambda n: groups(n, in_base), lambda n: groups(n, n // 8))
+    text = (
+        "With 98,304 ranks, the change adds 12,288 communicators to the base's 0. NCCL's buffers "
+        "for them are left out of the GPU memory."
+    )
+    assert [line for line in ended.document["not_checked"] if "buffers" in line] == [text] * says
+
+
+@pytest.mark.ci
 def test_slow_loop_fails_at_its_line(check: Check) -> None:
     def busy(**seconds: float) -> Side:
         lines = [

@@ -191,3 +191,23 @@ def test_default_gates_judge_megatrons_gather_of_the_common_state(
         assert file == "megatron/core/optimizer/__init__.py"
         next_line = (package.parent / file).read_text().splitlines()[int(number)]
         assert "all_gather_object" in next_line
+
+
+def test_a_check_counts_the_communicators_that_a_change_adds(tmp_path: Path) -> None:
+    """Groups that are not used, or only through gloo, get no communicator."""
+    scripts = Scripts(tmp_path)
+    base = PREAMBLE + (
+        "dist.all_reduce(torch.zeros(1, device='cuda'))\n"
+        "host, _ = dist.new_subgroups(8)\n"
+        "mixed, _ = dist.new_subgroups(4, backend='cpu:gloo,cuda:nccl')\n"
+    )
+    uses = (
+        "dist.all_reduce(torch.zeros(1, device='cuda'), group=host)\n"
+        "dist.all_reduce(torch.zeros(1), group=mixed)\n"
+    )
+    file = CHECK.format(script="train.py", arguments=[])
+    commit(scripts.folder, {"train.py": base, "check.toml": file})
+    write(scripts.folder, {"train.py": base + uses})
+    ended = scripts.command("check", "check.toml", "--base", "main")
+    limits = " ".join(ended.document["not_checked"])
+    assert f"With 64 ranks, the change adds {64 // 8} communicators to the base's 1." in limits

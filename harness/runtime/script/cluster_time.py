@@ -85,6 +85,11 @@ class ClusterTime:
         """Return the time to connect a kind of groups, or None if that was left out."""
         return self.times.phases.get(f"{GROUPS}.{self._names[kind]}")
 
+    def communicators(self, kind: KindKey) -> int:
+        """Return the number of communicators that NCCL creates for a kind of groups."""
+        own = (each for each in self.recorded.job.connections if each.kind == self._names[kind])
+        return sum(each.groups.count for each in own if each.how not in ("gloo", "none"))
+
     def event_s(self, event: Event) -> float:
         """Return the time of one call of a collective."""
         return self._transfer_s(self.recorded.transfer_of(event))

@@ -301,6 +301,7 @@ def _groups(
                 count=created.count if created.is_called_by_all else recording.nranks // size,
                 size=size,
                 is_used=kind in used,
+                communicators=cluster.communicators(kind) if cluster else None,
                 seconds=cluster.groups_s(kind) if cluster else None,
             )
 

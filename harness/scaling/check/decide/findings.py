@@ -54,6 +54,7 @@ class Findings:
     """The number of comparisons that were left out because the base lacks their metric."""
 
     # The rest only explains the verdict.
+    compared_at_target: list[RunRecord] = field(default_factory=list)
     limits: list[str] = field(default_factory=list)
     skipped_by_reason: dict[str, list[str]] = field(default_factory=dict)
     unpaired_metrics: list[str] = field(default_factory=list)

@@ -95,6 +95,7 @@ def _judge(found: Findings, record: RunRecord, progress: float) -> list[GateResu
         )
         return []
     comparisons = compare_all(found, spec.target_gates, [record.fill(found.evidence)])
+    found.compared_at_target.append(record)
     if not all(agrees_with_base(comparison.measured) for comparison in comparisons):
         found.require_new_base(run, series)
     results = [comparison.judge() for comparison in comparisons if comparison.is_decided]

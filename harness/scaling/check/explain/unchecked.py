@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from emucoll.harness.formatting import join_words, name_some
+from emucoll.harness.formatting import join_words, name_some, pluralize
 from emucoll.harness.scaling.check.decide.endings import is_broken_run
 from emucoll.harness.scaling.check.decide.findings import Findings
 from emucoll.harness.scaling.check.decide.profile_gates import COMPUTATION, MEMORY, WAITING
@@ -27,6 +27,7 @@ def describe_unchecked(found: Findings, evidence: Evidence) -> Iterator[str]:
     if not found.has_failed and evidence.changed_lines_not_run:
         yield _describe_lines_not_run(evidence.changed_lines_not_run)
     yield from found.limits
+    yield from _describe_added_communicators(found)
     for reason, runs in found.skipped_by_reason.items():
         yield f"The runs {join_words(runs)} were skipped, {reason}"
     made = replace(found.spec, runs=tuple(record.run for record in found.records))
@@ -60,6 +61,23 @@ def _describe_missing_runs(found: Findings) -> Iterator[str]:
         yield f"{describe_unfinished(run)} The base {base}. {advice}"
     elif found.has_failed and run.outcome != "failed" and not any(map(is_broken_run, found.gates)):
         yield f"{describe_unfinished(run)} {advice}"
+
+
+def _describe_added_communicators(found: Findings) -> Iterator[str]:
+    """No gate sees what a script's new communicators cost, so name them for the largest job."""
+    records = [*found.records, *found.compared_at_target]
+    for record in sorted(records, key=lambda record: -record.run.spec.nranks):
+        old, new = (runs[-1] if runs else [] for runs in record.script_lines)
+        if not old or any(line.groups and line.communicators is None for line in old):
+            continue  # There is no base, or it is a stored one that did not count them.
+        before, after = (sum(line.communicators or 0 for line in lines) for lines in (old, new))
+        if after > before:
+            yield (
+                f"With {record.run.spec.nranks:,} ranks, the change adds "
+                f"{pluralize(after - before, 'communicator')} to the base's {before:,}. NCCL's "
+                "buffers for them are left out of the GPU memory."
+            )
+            return
 
 
 def _describe_lines_not_run(lines: Sequence[str]) -> str:
