@@ -3,7 +3,7 @@
 The file has a host for every rank, in the order of ranks, separated by white space, commas or
 semicolons, or as a JSON list. A host is its number, or its name as `srun hostname` prints it. The
 file may also have lines `RANK: HOST` in any order, like the output of `srun -l hostname` and like
-rank files, or be a table with the titles of its rank and host columns in the first line.
+rank files, or be a table with the titles of its rank and host columns.
 
 Hosts with names are numbered in the natural order of the names, node2 before node10, which is
 usually the order of their racks.
@@ -30,6 +30,10 @@ _RANK_AND_HOST = re.compile(
 """A line with a rank and its host. Without a colon, the host must be a name: two numbers would be
 the hosts of two ranks.
 """
+_MAX_HEADER_LINE = 20
+"""A title above a table has a few lines, while a list of hosts may have millions to search."""
+_ZERO_DECIMALS = re.compile(r"^(\d+)[.,]0{1,2}$", re.ASCII)
+"""A whole number as a spreadsheet prints it. With three zeros, it could mean thousands."""
 _NUMBER = re.compile(r"-?\d{1,18}", re.ASCII)
 _HOST_NAME = re.compile(r"(?=.*[a-z]|\d+\.\d+\.\d+\.\d+$)[\w.-]{1,255}", re.ASCII | re.IGNORECASE)
 """A host's name or IPv4 address, but no number with decimals."""
@@ -134,24 +138,26 @@ def _parse_host_lines(error_prefix: str, text: str) -> list[int | str]:
 
 
 def _table_as_labelled_lines(error_prefix: str, lines: list[str]) -> list[str] | None:
-    """Return a line `RANK: HOST` for each row if the first line has the titles of a rank column and
-    a host column, and None otherwise. Raises UsageError for a row that lacks either.
+    """Return a line `RANK: HOST` for each row below the titles of a rank column and a host column,
+    and None if there are no such titles. Raises UsageError for a row that lacks either.
     """
-    delimiter = next((mark for mark in ",;\t" if mark in lines[0]), None)  # None: blanks
-
-    def split(line: str) -> list[str]:
-        return [cell.strip(" \"'") for cell in line.split(delimiter)]
-
-    # Titles that are not about ranks or hosts become "".
-    titles = [title.lower() if _is_header(title, below=[]) else "" for title in split(lines[0])]
-    rank_column = next((i for i, title in enumerate(titles) if title.startswith("rank")), None)
-    host_column = next((i for i, title in enumerate(titles) if title and "rank" not in title), None)
-    if rank_column is None or host_column is None:
+    for index, header in enumerate(lines[:_MAX_HEADER_LINE]):
+        delimiter = next((mark for mark in ",;\t" if mark in header), None)  # None: blanks
+        # Titles that are not about ranks or hosts become "".
+        titles = [c.lower() if _is_header(c, below=[]) else "" for c in _split(header, delimiter)]
+        ranks = [i for i, title in enumerate(titles) if title.startswith("rank")]
+        hosts = [i for i, title in enumerate(titles) if title and "rank" not in title]
+        if ranks and hosts:
+            rank_column, host_column, rows = ranks[0], hosts[0], lines[index + 1 :]
+            break
+    else:
         return None
     labelled = []
-    for line in lines[1:]:
+    for line in rows:
         # A row without the header's delimiter is split at any separator, also at a colon.
-        cells = split(line) if delimiter and delimiter in line else _cells(line.replace(":", " "))
+        is_delimited = delimiter is not None and delimiter in line
+        cells = _split(line, delimiter) if is_delimited else _cells(line.replace(":", " "))
+        cells = [_ZERO_DECIMALS.sub(r"\1", cell) for cell in cells]
         labelled_line = (
             f"{cells[rank_column]}: {cells[host_column]}"
             if len(cells) > max(rank_column, host_column)
@@ -161,6 +167,10 @@ def _table_as_labelled_lines(error_prefix: str, lines: list[str]) -> list[str] |
             raise UsageError(f"{error_prefix}: {quoted(line)}: expected a rank and its host")
         labelled.append(labelled_line)
     return labelled
+
+
+def _split(line: str, delimiter: str | None) -> list[str]:
+    return [cell.strip(" \"'") for cell in line.split(delimiter)]
 
 
 def _cells(line: str) -> list[str]:
