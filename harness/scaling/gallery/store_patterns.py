@@ -97,7 +97,8 @@ def get_batch(n: int, costs: Costs) -> float:
         await client.multi_get(keys, _BATCH_VALUE_BYTES)
 
     # The client sends the keys twice, since it waits for them first.
-    store_s = sum(costs.batch.store_s(Request(op, keys)) for op in (Op.WAIT, Op.MULTI_GET))
+    store_s = costs.batch.store_s(Request(Op.WAIT, keys))
+    store_s += costs.batch.store_s(Request(Op.MULTI_GET, keys), n * _BATCH_VALUE_BYTES)
     return _simulate(1, costs, program, alike_from=0) + store_s + costs.batch.client_s(2 * n, n)
 
 
