@@ -140,6 +140,8 @@ class Guard:
         self._earlier_rlimit = resource.getrlimit(resource.RLIMIT_DATA)
         self.error: OverLimit | None = None
         """Why the code was stopped."""
+        self.quiet_until_s = 0.0
+        """The CPU time of the process before which a sample does nothing."""
 
     @contextmanager
     def in_force(self) -> Iterator[None]:
@@ -162,7 +164,8 @@ class Guard:
     def sample(self, frame: FrameType | None) -> None:
         """Note the running line, and stop the code if it has reached a limit."""
         if self.error is None:
-            self._sample(frame)
+            if process_time() >= self.quiet_until_s:
+                self._sample(frame)
         elif frame is not None and is_own_file(frame.f_code.co_filename):
             self._stop(self.error)  # the user's code has swallowed the exception
 

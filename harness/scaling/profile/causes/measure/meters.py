@@ -6,9 +6,11 @@ import tracemalloc
 from collections import defaultdict
 from collections.abc import Callable, Container
 from dataclasses import dataclass
+from time import process_time
 from types import FrameType
 from typing import Any, TypeAlias
 
+from emucoll.guard import Guard
 from emucoll.harness.scaling.profile.causes.measure.resumed_frames import watch_resumed_frames
 from emucoll.harness.scaling.profile.causes.users_lines import (
     Line,
@@ -22,6 +24,8 @@ TraceFunction: TypeAlias = Callable[[FrameType, str, Any], Any]
 MAX_LINES_PER_RANK = 3_000_000
 """The number of executed lines after which a rank is no longer watched. They take some seconds."""
 _MAX_COLLECTIONS = 12
+_UNGUARDED_S = 10.0
+"""Longer than measuring the memory of a job should take. The kernel's limit applies meanwhile."""
 
 
 @dataclass(slots=True)
@@ -149,6 +153,9 @@ class MemoryMeter(LineMeter):
 
     def begin_turn(self, rank: int) -> None:
         """See LineMeter."""
+        if not self._turns and Guard.current is not None:
+            # A sample needs 8 KiB, which would count for the line that it has interrupted.
+            Guard.current.quiet_until_s = process_time() + _UNGUARDED_S
         self._turns[rank] += 1
         if rank in self._ranks:
             tracemalloc.start()  # this does nothing if it is running
@@ -160,6 +167,8 @@ class MemoryMeter(LineMeter):
     def end_job(self) -> None:
         """See LineMeter."""
         tracemalloc.stop()
+        if Guard.current is not None:
+            Guard.current.quiet_until_s = 0.0
 
     def _settle(self, use: LineUse) -> None:
         held_bytes, peak_bytes = tracemalloc.get_traced_memory()

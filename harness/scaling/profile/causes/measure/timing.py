@@ -43,9 +43,9 @@ def time_computation(spec: ProfileSpec, ladder: Ladder, report: Report) -> Itera
         # The first timing also looks for lines that were too brief in the ladder's runs.
         if not wanted and runs[-1].kind == "timing":
             return
-        ranks = {rank for each in wanted for rank in _corresponding_ranks(each, runs[-1].n, n)}
+        ranks = {rank for each, at in wanted for rank in _corresponding_ranks(each, at, n)}
         chosen = sorted(ranks or usual_ranks(n)[:-1])
-        lines = [each.stack[-1] for each in wanted]
+        lines = [each.stack[-1] for each, _ in wanted]
         computing_s = len(chosen) * sum(predict_rank_s(runs, line, n) for line in lines)
         if START_S + computing_s > allowed_s - used_s:
             return
@@ -62,17 +62,23 @@ def time_computation(spec: ProfileSpec, ladder: Ladder, report: Report) -> Itera
         used_s += run.cpu_s
 
 
-def _wanted(runs: Sequence[Observation], n: int) -> list[BusiestRank]:
-    """Return the lines at which the ranks of the last run compute much, and at the same time."""
-    last = runs[-1]
+def _wanted(runs: Sequence[Observation], n: int) -> list[tuple[BusiestRank, int]]:
+    """Return the lines at which the ranks of the last run compute much, and at the same time, each
+    with the size of that run. A timing of a few ranks may be too brief to show any line.
+    """
+    last = next((run for run in runs[::-1] if _shows_a_line(run)), runs[-1])
     min_s = max(NOTABLE_S, _MIN_SHARE * sum(each.all_ranks_s for each in last.busiest_ranks))
     return [
-        each
+        (each, last.n)
         for each in last.busiest_ranks
         if each.all_ranks_s > min_s
         and not any(run.is_serial(each.stack[-1]) for run in runs)
         and predict_rank_s(runs, each.stack[-1], n) > NOTABLE_S
     ]
+
+
+def _shows_a_line(run: Observation) -> bool:
+    return any(each.all_ranks_s > NOTABLE_S for each in run.busiest_ranks)
 
 
 def _corresponding_ranks(computed: BusiestRank, smaller: int, n: int) -> Sequence[int]:

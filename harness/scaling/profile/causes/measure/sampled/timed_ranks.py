@@ -75,6 +75,8 @@ class TimedRanks:
         self._in_turn: set[Stack] = set()
         self._done: dict[Line, set[int]] = defaultdict(set)
         """The ranks that have no more to compute at each line."""
+        self._only_in_formation: set[Line] = set()
+        """The lines that the formation has executed, and the AllGather has not so far."""
         self._is_in_handler = self._is_in_allgather = False
 
     def run(self) -> NoReturn:
@@ -82,7 +84,7 @@ class TimedRanks:
         for number in (STOP, signal.SIGPROF):
             signal.signal(number, self._on_signal)
         signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL_S, SAMPLE_INTERVAL_S)
-        spec, n = self._request.spec, self._request.n
+        spec = self._request.spec
         try:
             if not spec.workload.forms_ring:
                 self._simulate(spec)
@@ -90,14 +92,25 @@ class TimedRanks:
                 self._simulate(
                     msgspec.structs.replace(spec, allgather=NO_ALLGATHER, record_bytes=None)
                 )
-            self._is_in_allgather = True
+        except Exception:  # only the runs of whole jobs report failures
+            self.end("failed")
+        self.leave_simulation()
+
+    def leave_simulation(self) -> NoReturn:
+        """Time the AllGathers that follow, if there are any, and report."""
+        spec, n = self._request.spec, self._request.n
+        if not spec.workload.forms_ring:
+            self.end("finished")
+        self._rank, self._is_in_allgather = None, True
+        self._only_in_formation = set(self._done)
+        try:
             for gather in resolve(spec.virtual_run_spec(n)).plan.gathers:
                 for rank in self._timing.ranks if gather.is_coroutine else ():
                     assert isinstance(gather.schedule, CoroutineAllGather)
                     with pause_gc(), suppress(_RankIsDone):
                         run_single_rank(gather.schedule, rank, n, self)
                         self.note_return(rank)
-        except Exception:  # only the runs of whole jobs report failures
+        except Exception:
             self.end("failed")
         self.end("finished")
 
@@ -119,6 +132,10 @@ class TimedRanks:
         if self._rank is not None:
             self._computed_s[stack][self._rank] += seconds
             self._in_turn.add(stack)
+            # Both may call the same helper, which is then not done yet.
+            for line in self._only_in_formation & {stack[-1], self._sampler.refined(stack)[-1]}:
+                self._only_in_formation.remove(line)
+                self._done[line].clear()
 
     def _note_done(self, stack: Stack, rank: int) -> None:
         # A smaller run may have known the computation by the line at which its samples land.
@@ -133,7 +150,7 @@ class TimedRanks:
     def begin_turn(self, rank: int) -> None:
         """See Meter. Another rank gets its turn only when the chosen ones have to wait."""
         if rank not in self._timing.ranks and self._have_done_lines():
-            self.end("finished")
+            self.leave_simulation()
         self._rank = rank
 
     def end_turn(self) -> None:
@@ -148,8 +165,8 @@ class TimedRanks:
                     self._note_done(stack, rank)
         if self._is_in_allgather and self._have_done_lines([rank]):
             raise _RankIsDone
-        if self._have_done_lines(self._timing.ranks):
-            self.end("finished")
+        if not self._is_in_allgather and self._have_done_lines(self._timing.ranks):
+            self.leave_simulation()
 
     def note_return(self, rank: int) -> None:
         """Note that a rank is done with all that it has computed."""
@@ -200,7 +217,6 @@ class _HeadStartRun(MeteredRun):
         setting = setting_of(spec, find_cluster(profile.cluster, profile.target))
         super().__init__(resolve(spec), replace(setting, times_only=False), timer)
         self._timer, self._first_ranks, self._running_first = timer, first, set(first)
-        self._is_last_part = not profile.workload.forms_ring or profile.allgather == NO_ALLGATHER
 
     async def _run_rank(self, rank: Rank, initialization: VectorizedInitialization) -> None:
         if rank.rank not in self._first_ranks:
@@ -215,5 +231,5 @@ class _HeadStartRun(MeteredRun):
         super()._count_finished(rank)
         self._timer.note_return(rank.rank)
         self._running_first.discard(rank.rank)
-        if self._is_last_part and not self._running_first:
-            self._timer.end("finished")
+        if not self._running_first:
+            self._timer.leave_simulation()
