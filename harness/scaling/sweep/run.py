@@ -247,7 +247,10 @@ def _interruption(library: RunLibrary) -> RunFailed:
     """Return the exception with which an interrupted sweep ends."""
     saved = pluralize(len(library.ids()), "run")
     text = f"the sweep was interrupted after it had saved {saved} in {library.directory}"
-    advice = "To continue, run the same command with --resume."
+    advice = (
+        "To continue, run the same command with --resume. If the projection took too long, add a "
+        "smaller --target, or --no-project."
+    )
     return RunFailed(interrupted_result(text, next=advice))
 
 
