@@ -8,13 +8,14 @@ single allocation beyond the limit, which no sample could interrupt.
 
 import math
 import os
+import re
 import resource
 import signal
 import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context
 from functools import cache, lru_cache
 from io import FileIO
@@ -83,6 +84,14 @@ def _used_bytes(statm: FileIO) -> tuple[int, int]:
     return resident * resource.getpagesize(), data * resource.getpagesize()
 
 
+def _reserved_bytes() -> tuple[int, int]:
+    """Return the largest and the present address space of this process, or zeros if unknown."""
+    with suppress(OSError, ValueError), FileIO("/proc/self/status") as status:
+        peak, size = re.findall(rb"Vm(?:Peak|Size):\s+(\d+) kB", status.read())
+        return int(peak) * 1024, int(size) * 1024
+    return 0, 0
+
+
 @cache
 def _ownership(file: str) -> int:
     return is_own_file(file) + (is_users_file(file) and not file.startswith("<"))
@@ -134,6 +143,7 @@ class Guard:
         self._reserve_bytes = _RESERVED_SHARE * _recent_free_bytes(int(monotonic()))
         self._max_data_bytes = data_bytes + max_bytes * (1 + _RESERVED_SHARE)
         """Libraries reserve more than they use, and the samples should come first."""
+        self._earlier_peak_bytes, _ = _reserved_bytes()
         self._callers = {frame for frame, _ in walk_stack(sys._getframe())}
         self._last_lines: Counter[str] = Counter()
         self._growth_bytes: Counter[str] = Counter()
@@ -196,6 +206,10 @@ class Guard:
     def is_near_kernel_limit(self) -> bool:
         """Return whether the process has reserved so much that an allocation may have failed."""
         _, data_bytes = _used_bytes(self._statm)
+        # The ranks that got their memory may have returned before one that got none fails.
+        peak_bytes, size_bytes = Context().run(_reserved_bytes)
+        if peak_bytes > self._earlier_peak_bytes:
+            data_bytes += peak_bytes - size_bytes
         return data_bytes + _RESERVED_SHARE * self._max_bytes > self._max_data_bytes
 
     def stop_for_memory(self, error: BaseException | None = None) -> NoReturn:

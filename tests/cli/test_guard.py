@@ -1,5 +1,7 @@
 """Code that needs too much memory is stopped at emucoll's limit, which is no failure of its own."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -126,3 +128,27 @@ def test_a_limit_that_is_no_amount_is_refused(emucoll: Commands, folder: Path, v
     flags = "-np", 8, "--world", "virtual", "--allgather", "own:shared_table", "--json"
     ended = emucoll("run", *flags, cwd=folder, env={"EMUCOLL_MEMORY_GIB": value})
     assert ended.exit_code == 2 and "EMUCOLL_MEMORY_GIB" in ended.error["what"]
+
+
+def test_a_refused_allocation_is_known_after_the_memory_was_freed() -> None:
+    """Ranks that got their tables can return before the one that got none fails."""
+    program = """
+from emucoll.errors import OverLimit
+from emucoll.guard import guarded, stop_if_out_of_memory
+
+try:
+    with guarded(max_bytes=2**29):
+        stop_if_out_of_memory(AssertionError())
+        print("the code has failed")
+        tables = []
+        try:
+            while True:
+                tables.append(bytes(2**24))
+        except MemoryError:
+            tables.clear()
+        stop_if_out_of_memory(AssertionError())
+except OverLimit as error:
+    print(error.limit == error.MEMORY)
+"""
+    printed = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert printed.splitlines() == ["the code has failed", "True"]
