@@ -23,6 +23,7 @@ SEARCH = """(() => {
 })()"""
 
 
+@pytest.mark.alone  # on busy cores, the samples of a loop may support no total
 @pytest.mark.parametrize("file", ["report.html", "target.svg"])
 def test_click_zooms_and_search_adds_up(tmp_path: Path, file: str) -> None:
     result = small_profile(program="examples.slow_startup:main", max_size=8192)
