@@ -299,12 +299,12 @@ class Plan:
 
     @property
     def has_own_lookup(self) -> bool:
-        """Whether they do that in the formation's way."""
+        """Whether the formation provides the addresses of the ranks' peers."""
         return self.has_lookup and provides_addresses(self.formation)
 
     @property
     def has_store_lookup(self) -> bool:
-        """Whether each of them asks the store instead."""
+        """Whether each rank asks the store for its peers' addresses."""
         return self.has_lookup and not self.has_own_lookup
 
     def ranks_per_store_client(self, ranks_per_host: RanksPerHost) -> int:

@@ -67,7 +67,7 @@ class Process(Protocol):
 
     @property
     def cpu(self) -> Cpu:
-        """Its CPU."""
+        """The CPU on which this process runs."""
 
 
 class End(Protocol):
