@@ -4,7 +4,9 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import Context
 from time import process_time
+from traceback import walk_stack
 from types import FrameType
 
 CHECKS = 5
@@ -17,6 +19,13 @@ _MIN_CPU_SHARE = 0.01
 
 class Stuck(BaseException):
     """Raised in code that makes no progress. It passes through the user's `except Exception`."""
+
+
+def _is_taking_sample(frame: FrameType | None) -> bool:
+    """Return whether the handler of a sampling timer is running on top of the user's code."""
+    handler = Context().run(signal.getsignal, signal.SIGPROF)  # a rank's handlers are emulated
+    code = getattr(handler, "__code__", None)
+    return any(caller.f_code is code for caller, _ in walk_stack(frame))
 
 
 @contextmanager
@@ -51,7 +60,9 @@ def interrupt_when_stuck(
                 # A signal also ends a blocking call, such as time.sleep. SIGALRM has other users.
                 signal.pthread_kill(main_thread, signal.SIGVTALRM)
 
-    def interrupt(_number: int, _frame: FrameType | None) -> None:
+    def interrupt(_number: int, frame: FrameType | None) -> None:
+        if _is_taking_sample(frame):  # the watcher sends its signal again at the next check
+            return
         # The code may have made progress between the last check and the signal's arrival.
         if not ended.is_set() and progress() == stuck_at and (error := make_error()) is not None:
             raise error
