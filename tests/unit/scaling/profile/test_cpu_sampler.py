@@ -5,12 +5,13 @@ import runpy
 import signal
 import sys
 from collections import Counter
+from itertools import count
 from pathlib import Path
 from types import FrameType
 
 import pytest
 
-from emucoll.harness.scaling.profile.causes.measure.sampled import samplers
+from emucoll.harness.scaling.profile.causes.measure.sampled import line_timer, samplers
 from emucoll.harness.scaling.profile.causes.measure.sampled.line_timer import LineTimer
 from emucoll.harness.scaling.profile.causes.measure.sampled.samplers import CpuSampler
 from emucoll.harness.scaling.profile.causes.users_lines import Stack
@@ -130,3 +131,22 @@ def test_the_timing_of_lines_ends_within_a_generator_expression() -> None:
     finally:
         sys.settrace(previous)
     assert is_traced[0] and not is_traced[-1]
+
+
+def test_the_cost_of_tracing_does_not_hide_a_line_that_is_only_a_little_slower(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each traced line takes one tick of this clock, and one of three takes two more."""
+    ticks = count()
+    monkeypatch.setattr(line_timer, "perf_counter", ticks.__next__)
+    frame, previous = sys._getframe(), sys.gettrace()
+    slow_number = frame.f_lineno + 5
+    timer = LineTimer(frame.f_code, sampled_number=slow_number + 1)
+    timer.start(frame, other_sampled=())
+    try:
+        for _ in range(50):
+            next(ticks), next(ticks)
+            len(())
+    finally:
+        sys.settrace(previous)
+    assert timer.slowest_number() == slow_number

@@ -4,6 +4,7 @@ Python handles a signal only at a call or at the end of a loop. So the samples o
 `if item in items` land on a later line, and only tracing shows where the time has gone.
 """
 
+import math
 import sys
 from collections import defaultdict
 from collections.abc import Collection
@@ -33,6 +34,8 @@ class LineTimer:
         self._line_s: dict[int, float] = defaultdict(float)
         """The time of the lines whose samples would land on the sampled one, in all timings."""
         self._traced_s = 0.0
+        self._overhead_s = math.inf
+        """The shortest time between two events, which is what tracing adds to every line."""
         self._pending_s: dict[int, float] = defaultdict(float)
         """The time of each line since Python could last handle a signal."""
         self._other_sampled: Collection[int] = ()
@@ -97,8 +100,9 @@ class LineTimer:
         """Give the time since the last event to the running line."""
         seconds = perf_counter() - self._since_s
         self._traced_s += seconds
+        self._overhead_s = min(self._overhead_s, seconds)
         pending_s = self._pending_s
-        pending_s[self.running_number] += seconds if counts else 0.0
+        pending_s[self.running_number] += seconds - self._overhead_s if counts else 0.0
         if self.running_number == self._sampled_number:
             for number, line_s in pending_s.items():
                 self._line_s[number] += line_s
