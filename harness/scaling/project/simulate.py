@@ -21,6 +21,7 @@ from emucoll.harness.scaling.project.shared_formations import (
     NO_ALLGATHER,
     simulate_sharing_formations,
 )
+from emucoll.harness.scaling.project.trials import make_trial, reason_to_give_up, trial_size
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.workloads import workload_of
@@ -47,7 +48,11 @@ class Simulators(ProcessPool):
         self, tasks: Sequence[Task], done: Callable[[int], None]
     ) -> list[Times]:
         """Give a task that has reached a limit another budget for extrapolating its AllGather."""
-        times, again = self._simulate_each(tasks, done), {}
+        hopeless = self._find_hopeless(tasks)
+        others = [task for index, task in enumerate(tasks) if index not in hopeless]
+        simulated = iter(self._simulate_each(others, lambda count: done(len(hopeless) + count)))
+        times = [hopeless.get(index) or next(simulated) for index in range(len(tasks))]
+        again = {}
         for index, task in enumerate(tasks):
             was_stopped = times[index].has_failed and times[index].error is None
             is_own_stop = task.budget_s is not None and task.all_ranks is None
@@ -57,12 +62,26 @@ class Simulators(ProcessPool):
                 and is_coroutine(task.spec)
                 and not task.extrapolate_from
             ):
-                again[index] = task._replace(extrapolate_from=sizes_to_extrapolate_from(task.spec))
+                sizes = sizes_to_extrapolate_from(task.spec)
+                if index not in hopeless or sizes[-1] < trial_size(task):
+                    again[index] = task._replace(extrapolate_from=sizes)
         extrapolated = self._simulate_each(list(again.values()), lambda _: None)
         for index, result in zip(again, extrapolated, strict=True):
             if not result.has_failed:
                 times[index] = result._replace(stopped=times[index].stopped)
         return times
+
+    def _find_hopeless(self, tasks: Sequence[Task]) -> dict[int, Times]:
+        """Return the result of each task whose trial shows that it cannot finish, by its index."""
+        trials = {index: trial for index, task in enumerate(tasks) if (trial := make_trial(task))}
+        # The user's modules may keep a table for the first size that they have seen.
+        with Simulators(self.max_processes) as separate:
+            results = separate._simulate_each(list(trials.values()), lambda _: None)
+        return {
+            index: failed_with(reason)
+            for index, times in zip(trials, results, strict=True)
+            if (reason := reason_to_give_up(trials[index], times))
+        }
 
     def _simulate_each(self, tasks: Sequence[Task], done: Callable[[int], None]) -> list[Times]:
         all_ranks = sum(task.spec.nranks for task in tasks)
