@@ -26,7 +26,7 @@ def trial_size(task: Task) -> int:
 def make_trial(task: Task) -> Task | None:
     """Return the small task that stands in for one with a budget and with the user's code."""
     n, has_users_code = trial_size(task), workload_of(task.spec).user_modules
-    is_plain = not (task.all_ranks or task.extrapolate_from or task.spec.groups or task.script)
+    is_plain = not (task.all_ranks or task.extrapolate_from or task.spec.groups)
     if task.budget_s is None or n < _MIN_RANKS or not (is_plain and has_users_code):
         return None
     budget_s = _START_S + _MARGIN * task.budget_s / _FRACTION
