@@ -10,6 +10,7 @@ labelled with the test. The processes that a test starts write a file each when 
 import json
 import os
 import shutil
+import sys
 import sysconfig
 import time
 from collections.abc import Generator
@@ -39,6 +40,7 @@ disable_warnings = no-data-collected
 # It starts on import, because pytest imports emucoll's own plugin before it calls any hook.
 _coverage = coverage.Coverage(config_file=str(_SETTINGS))
 _coverage.start()
+_TRACER = sys.gettrace()
 
 
 def pytest_collection() -> None:
@@ -59,6 +61,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
 
 
 def _record(label: str) -> Generator[None, None, None]:
+    sys.settrace(_TRACER)  # the tests of the profiler replace it
     _coverage.switch_context(label)
     entry = {"label": label, "began": time.time(), "skipped": False}
     try:
