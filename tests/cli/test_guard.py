@@ -86,7 +86,7 @@ def line_of(function: str) -> str:
         pytest.param("run -np 8 --allgather own:allgather", "slowly", marks=full),
         pytest.param("project -np 64 --formation own:Formation", "at_once", marks=full),
         pytest.param("profile --program own:program", "slowly", marks=full),
-        pytest.param("sweep -np 8,16 --allgather own:allgather", "slowly", marks=full),
+        ("sweep -np 8,16 --allgather own:allgather", "slowly"),
     ],
 )
 def test_endless_allocation_is_stopped_at_its_line(
@@ -152,3 +152,23 @@ except OverLimit as error:
 """
     printed = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert printed.splitlines() == ["the code has failed", "True"]
+
+
+def test_code_that_swallows_the_stop_is_stopped_again(tmp_path: Path) -> None:
+    program = """
+from emucoll.errors import OverLimit
+from emucoll.guard import guarded
+
+try:
+    with guarded(max_cpu_s=0.1):
+        try:
+            while True: abs(0)
+        except BaseException:
+            print("swallowed")
+        while True: abs(0)
+except OverLimit as error:
+    print(error.limit)
+"""
+    (tmp_path / "own.py").write_text(program)
+    command = [sys.executable, str(tmp_path / "own.py")]
+    assert subprocess.check_output(command, text=True, timeout=120).split() == ["swallowed", "cpu"]

@@ -176,3 +176,15 @@ def test_a_real_profile_gets_its_line_and_its_total(name: str) -> None:
     if "total_s" in truth:
         assert decided.total.is_supported
         assert truth["total_s"] / 2 < decided.total.value < truth["total_s"] * 2
+
+
+def test_a_stop_at_a_line_that_a_timing_has_seen_end_leaves_the_total_known() -> None:
+    runs = [*(run_with(n, rank_s=n / 10_000) for n in SIZES), timing(TARGET, 10.0)]
+    stopped = replace(run_with(12_288, rank_s=1.2), ending="stopped", busy=(COMPUTES,))
+    assert decide(runs, TARGET, surprise=stopped).total.is_supported
+
+
+def test_a_stop_outside_of_the_users_code_is_put_down_to_the_longest_cause() -> None:
+    stopped = replace(run_with(12_288, 200.0), ending="stopped")
+    [impact] = decide([*waiting(lambda n: n / 1000), stopped], TARGET, surprise=stopped).impacts
+    assert impact.has_stopped_run and impact.least_s == 200.0

@@ -149,13 +149,12 @@ def test_the_wait_for_a_task_that_has_failed_is_no_time_of_the_job() -> None:
     assert target_run_of(result).reached_s == pytest.approx(5, rel=0.05)
 
 
-@pytest.mark.full
-@pytest.mark.sampled
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "target", "fails", "is_near"),
     [
         ("timeout", 98_304, True, False),
-        pytest.param("timeout", 384, False, True, marks=pytest.mark.full),
+        ("timeout", 384, False, True),
         pytest.param("timeout", 192, False, False, marks=pytest.mark.full),
         ("caught_timeout", 98_304, False, False),
         pytest.param("short_waits", 98_304, False, False, marks=pytest.mark.full),
@@ -228,7 +227,7 @@ def test_a_run_that_is_projected_not_to_fit_is_not_begun(
     assert re.search(r"would need about 3\d\S* GiB", target_run.reason or "")
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_size_with_a_partial_host_is_reported_and_fails_nothing() -> None:
     result = small_profile(program=f"{PLANTED}:needs_whole_hosts", max_size=128)
     outcomes = {each.n: each.outcome for each in result.other_runs}
