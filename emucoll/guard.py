@@ -45,6 +45,7 @@ _RESERVE_STEP_BYTES = 64 * 2**20
 """The growth after which the free memory is read again, which takes a millisecond."""
 _INTERVAL_S, _LAST_SAMPLES = 0.02, 50
 """Most samples land in the simulator, so it takes some to find the user's line."""
+_STATM_BYTES = 256
 _MAX_CAUSES = 10
 """A chain of exceptions can be a cycle."""
 
@@ -79,8 +80,8 @@ def _recent_free_bytes(_second: int) -> float:
 
 def _used_bytes(statm: FileIO) -> tuple[int, int]:
     """Return the resident memory of this process, and what counts towards its RLIMIT_DATA."""
-    statm.seek(0)
-    _, resident, _, _, _, data, _ = map(int, statm.read().split())
+    text = os.pread(statm.fileno(), _STATM_BYTES, 0)  # one call: a sample can interrupt another
+    _, resident, _, _, _, data, _ = map(int, text.split())
     return resident * resource.getpagesize(), data * resource.getpagesize()
 
 

@@ -1,11 +1,14 @@
 """Code that needs too much memory is stopped at emucoll's limit, which is no failure of its own."""
 
+import math
 import subprocess
 import sys
 from pathlib import Path
+from types import FrameType
 
 import pytest
 
+from emucoll.guard import Guard
 from tests.cli.command import Commands
 
 pytestmark = pytest.mark.ci
@@ -172,3 +175,19 @@ except OverLimit as error:
     (tmp_path / "own.py").write_text(program)
     command = [sys.executable, str(tmp_path / "own.py")]
     assert subprocess.check_output(command, text=True, timeout=120).split() == ["swallowed", "cpu"]
+
+
+def test_a_sample_may_interrupt_another_at_any_call() -> None:
+    def interrupt(frame: FrameType, event: str, _: object) -> None:
+        if event == "c_return":
+            interrupted.append(frame.f_code.co_name)
+            guard.sample(frame)
+
+    guard, interrupted = Guard(math.inf, math.inf, None), list[str]()
+    with guard.in_force():
+        sys.setprofile(interrupt)
+        try:
+            guard.sample(sys._getframe())
+        finally:
+            sys.setprofile(None)
+    assert "_used_bytes" in interrupted and guard.error is None
