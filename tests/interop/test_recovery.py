@@ -109,9 +109,9 @@ def wait_until(condition: Callable[[], bool]) -> None:
 def test_real_agents_fail_in_the_same_way(torch_path, tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text(WORKER)
     with socket.socket() as holder, ExitStack() as stack:
-        # The agent can listen on this port, but no connection of another test can take it.
+        # The agent can listen on this port, but no other test gets it on any address.
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind(("127.0.0.1", 0))
+        holder.bind(("", 0))
         port = holder.getsockname()[1]
 
         def start(node: int, name: str) -> Any:
