@@ -2,6 +2,9 @@
 
 from pathlib import Path
 
+from contextlib import chdir
+from pathlib import Path
+
 import pytest
 
 from emucoll import api
@@ -71,6 +74,22 @@ def test_a_thread_that_outlasts_a_fixed_sleep_only_in_large_jobs_is_named() -> N
     verdict = profile_with_target(8192, program=f"{CAUSES}:joined_thread")[0].verdict
     assert verdict is not None and source_at(verdict.location).endswith("# joined_thread")
     assert verdict.at_target == pytest.approx(8.192)
+
+
+@pytest.mark.ci
+def test_a_poll_and_its_pause_each_get_their_cause(tmp_path: Path) -> None:
+    (tmp_path / "polled_chain.py").write_text("""\
+import time
+
+def main(store, rank, n):
+    while rank and not store.check([f"done/{rank - 1}"]):
+        time.sleep(0.01)
+    store.set(f"done/{rank}", "yes")
+""")
+    with chdir(tmp_path):
+        findings = small_profile(max_size=64, program="polled_chain:main").findings
+    causes = {finding.location: str(finding.cause) for finding in findings}
+    assert "poll" in causes["polled_chain.py:4"] and "pause" in causes["polled_chain.py:5"]
 
 
 @full
@@ -156,7 +175,7 @@ def test_polling_gets_its_line_but_no_figure() -> None:
     assert small_profile(program=f"{CAUSES}:polling", max_size=1024).total_at_target_s is None
 
 
-@full
+@pytest.mark.ci
 def test_memory_that_does_not_fit_comes_before_time() -> None:
     verdict = verdict_of("large_table", max_size=64)
     assert verdict.resource == "memory"

@@ -1,10 +1,13 @@
 """An ordinary run gives its critical path by line, and recording changes none of its times."""
 
 from collections import Counter
+from pathlib import Path
 
+import numpy as np
 import pytest
 
 from emucoll import api
+from emucoll.collectives.script import Script
 from emucoll.harness.scaling.profile.causes.measure.ladder import observe_sampled
 from emucoll.harness.scaling.profile.causes.measure.observation import Observation
 from emucoll.harness.scaling.profile.causes.measure.path_times import CauseTime
@@ -12,6 +15,7 @@ from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
 from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.sim.script_path import ScriptTimes, _walk_back
 from tests.unit.scaling.profile.small_profiles import source_at
 
 CAUSES, FORMATIONS = "tests.planted.causes", "tests.planted.bottlenecks"
@@ -106,3 +110,35 @@ def test_an_allgather_that_is_computed_from_its_messages_has_its_lines() -> None
     assert (sending.kind, sending.only_rank) == ("bytes", 0)
     operations = {time.cause.site.operation for time in seen.causes}
     assert {"form", "look_up"} <= operations
+
+
+def test_the_path_through_messages_ends_in_the_rank_that_ends_last() -> None:
+    """Rank 1 waits until second 5 for rank 0. Rank 2 has a later entry, but is done sooner."""
+    script = Script(4)
+    script.extend([0, 1, 0, 0, 3, 2, 0, 0], [], [0, ~0, 1, ~1])
+    script.labels = ["late send", "late receive", "early send", "early receive"]
+    done_s, arrivals_s = np.array([4.0, 6.0, 1.0, 2.0]), np.array([5.0, 1.5])
+    times = ScriptTimes(script, np.zeros(4), done_s, arrivals_s, np.array([4.0, 6.0, 2.0, 1.0]))
+    visited = dict.fromkeys((step.rank, step.position) for step in _walk_back(times))
+    assert list(visited) == [(1, 1), (0, 0), (0, -1)]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("rounds", "ending"), [(2, "finished"), (3, "failed")])
+def test_a_sampled_run_is_repeated_with_globals_for_each_rank(
+    rounds: int, ending: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A process for each rank would count its own rounds."""
+    (tmp_path / "rounds.py").write_text(f"""\
+class Rounds:
+    done = 0
+
+def main(store, rank, n):
+    for _ in range({rounds}):
+        Rounds.done += 1
+        store.add("arrived", 1)
+        assert Rounds.done <= 2
+""")
+    monkeypatch.chdir(tmp_path)
+    spec = ProfileSpec(n=(4,), target=4, program="rounds:main")
+    assert observe_sampled(spec, 4, 60.0, lambda *_: None).ending == ending

@@ -3,15 +3,17 @@
 from time import thread_time
 
 import pytest
+from msgspec.structs import replace
 
 from emucoll.collectives import Comm
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.guard import guarded
-from emucoll.harness.scaling.profile.causes.measure import timing
+from emucoll.harness.scaling.profile.causes.measure import ladder, timing
 from emucoll.harness.scaling.profile.causes.measure.ladder import observe_sampled
 from emucoll.harness.scaling.profile.causes.measure.meters import MemoryMeter
 from emucoll.harness.scaling.profile.causes.measure.observation import (
     BusiestRank,
+    Ending,
     Observation,
     Timing,
 )
@@ -114,3 +116,35 @@ def test_a_sample_of_the_guard_is_not_the_memory_of_a_line() -> None:
             meter.end_job()
     [uses] = meter.uses().values()
     assert uses and sum(use.size_bytes for use in uses) < 2048
+
+
+@pytest.mark.parametrize(
+    ("ending", "sizes"), [("finished", [6144, 24_576, 98_304]), ("stopped", [6144])]
+)
+def test_the_timings_go_up_to_the_target_until_one_is_stopped(
+    ending: Ending, sizes: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def observe(
+        _spec: ProfileSpec, n: int, *_: object, timing: Timing | None = None
+    ) -> Observation:
+        """Each rank computes for 10 µs for each rank of the job."""
+        ranks = len(timing.ranks) if timing else n
+        cpu_s = ranks * n * 1e-5
+        computed = BusiestRank((busy_line(choose_peers),), 0, n * 1e-5, False, cpu_s, ranks)
+        return Observation(
+            n=n,
+            ending=ending if timing else "finished",
+            kind="timing" if timing else "sampled",
+            busiest_ranks=[computed],
+            work=ranks,
+            cpu_s=cpu_s,
+            last_attempt_s=cpu_s,
+        )
+
+    monkeypatch.setattr(ladder, "observe_sampled", lambda spec, n, *_, **__: observe(spec, n))
+    monkeypatch.setattr(timing, "observe_sampled", observe)
+    spec = ProfileSpec(n=(8, 16), target=98_304, program="mine:main", chooses_sizes=True)
+    small = [replace(observe(spec, n), kind="small") for n in (8, 16, 32, 64, 128)]
+    climbed = ladder.Ladder(spec, small, 8, lambda *_: None)
+    climbed.climb(has_failed=False)
+    assert [run.n for run in timing.time_computation(spec, climbed, lambda *_: None)] == sizes
