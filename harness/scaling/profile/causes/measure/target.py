@@ -112,7 +112,7 @@ def _remedy_for_memory(is_computing: bool) -> str:
 
 
 def _remedy_for_time(need: Need) -> str | None:
-    """Return what would let a run finish, unless `emucoll run` can do that. It has more time."""
-    if need.simulating_s + need.computing_s < MAX_CPU_S:
-        return None
-    return SHARE_TABLES if need.computing_s > need.simulating_s else _SMALLER_TARGET
+    """Return what would let a run finish. None stands for `emucoll run`, which has more time."""
+    if need.computing_s > need.simulating_s:
+        return SHARE_TABLES
+    return None if need.simulating_s + need.computing_s < MAX_CPU_S else _SMALLER_TARGET
