@@ -27,6 +27,7 @@ from typing import ClassVar, NoReturn
 
 from emucoll.errors import OverLimit, UsageError
 from emucoll.machine import free_memory, read_machine
+from emucoll.pace import Pace
 from emucoll.source_files import is_own_file, is_users_file, name_line
 
 MEMORY_VARIABLE = "EMUCOLL_MEMORY_GIB"
@@ -45,6 +46,8 @@ _RESERVE_STEP_BYTES = 64 * 2**20
 """The growth after which the free memory is read again, which takes a millisecond."""
 _INTERVAL_S, _LAST_SAMPLES = 0.02, 50
 """Most samples land in the simulator, so it takes some to find the user's line."""
+_HOPELESS_FACTOR = 2
+"""How many times the remaining CPU time a simulation must need to be given up early."""
 _STATM_BYTES = 256
 _MAX_CAUSES = 10
 """A chain of exceptions can be a cycle."""
@@ -153,6 +156,9 @@ class Guard:
         """Why the code was stopped."""
         self.quiet_until_s = 0.0
         """The CPU time of the process before which a sample does nothing."""
+        self.gives_up_early = False
+        """Whether the code is stopped as soon as its pace shows that it cannot finish."""
+        self.pace: Pace | None = None
 
     @contextmanager
     def in_force(self) -> Iterator[None]:
@@ -186,7 +192,9 @@ class Guard:
     def _sample(self, frame: FrameType | None) -> None:
         before_bytes, left_s = self._rss_bytes, self._max_cpu_s - process_time() + self._began_s
         self._rss_bytes, _ = _used_bytes(self._statm)
-        is_near_end = left_s < _LAST_SAMPLES * _INTERVAL_S
+        needed_s = 0.0 if self.pace is None else self.pace.least_remaining_s(process_time())
+        is_hopeless = needed_s > _HOPELESS_FACTOR * left_s > 0
+        is_near_end = is_hopeless or left_s < _LAST_SAMPLES * _INTERVAL_S
         # Most samples need no line, and so add next to nothing to the times that a profile takes.
         is_wanted = is_near_end or self._rss_bytes > before_bytes
         if is_wanted and (line := self._innermost_line(walk_stack(frame))):
@@ -201,6 +209,9 @@ class Guard:
             if Context().run(_free_bytes) < self._reserve_bytes < math.inf:
                 self._max_bytes = self._rss_bytes
                 self.stop_for_memory()
+        if is_hopeless and self._last_lines.total() >= _LAST_SAMPLES:
+            need = f"would take more than {needed_s / 60:,.1f} min of CPU time at its pace"
+            self._stop(OverLimit(need, _most_common(self._last_lines), OverLimit.PACE))
         if left_s < 0:
             self._stop(over_cpu_limit(self._max_cpu_s, _most_common(self._last_lines)))
 
@@ -245,6 +256,16 @@ def stop_if_out_of_memory(error: BaseException) -> None:
         cause = cause.__cause__ or cause.__context__
     if Guard.current.is_near_kernel_limit():
         Guard.current.stop_for_memory()
+
+
+@contextmanager
+def following_pace(nranks: int, running_rank: Callable[[], int | None]) -> Iterator[None]:
+    """Tell a guard that gives up early which rank is running within the block. See Pace."""
+    with ExitStack() as undo:
+        if (guard := Guard.current) is not None and guard.gives_up_early:
+            undo.callback(setattr, guard, "pace", guard.pace)
+            guard.pace = Pace(nranks, running_rank)
+        yield
 
 
 def has_stopped() -> bool:

@@ -21,7 +21,7 @@ import msgspec
 import numpy as np
 
 from emucoll.errors import Deadlock, UsageError
-from emucoll.guard import MAX_CPU_S, guarded, has_stopped, stop_if_out_of_memory
+from emucoll.guard import MAX_CPU_S, following_pace, guarded, has_stopped, stop_if_out_of_memory
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.failure.deadlock import join_stacks
 from emucoll.harness.runtime.failure.program import is_timeout
@@ -108,6 +108,7 @@ class VirtualRun(SimulatedCluster):
         has_users_code = bool(self.resolved.workload.user_modules)
         with (
             guarded(max(MAX_CPU_S, self.spec.deadline_s)) if has_users_code else nullcontext(),
+            following_pace(self.spec.nranks, self._running_slot),
             pause_gc(),
             self._cleanup,
             redirect_stdout(sys.stderr) if self._runs_users_code() else nullcontext(),
@@ -350,10 +351,12 @@ class VirtualRun(SimulatedCluster):
         """End the run with `error`, which says that the running rank's code did not await a
         coroutine. If no rank is running, nothing happens.
         """
+        if (slot := self._running_slot()) is not None:
+            self.rank_failed(self.ranks[slot], error)
+
+    def _running_slot(self) -> int | None:
         running: object = asyncio.current_task(self.loop)
-        for slot, task in self._tasks.items():
-            if task is running:
-                self.rank_failed(self.ranks[slot], error)
+        return next((slot for slot, task in self._tasks.items() if task is running), None)
 
     def _interrupt(self) -> None:
         """Handle Ctrl-C or SIGTERM between two events. If this process is going to exit anyway

@@ -65,7 +65,7 @@ def extrapolate(task: Task, simulate: Callable[[Task], Times]) -> Times:
     n = task.spec.nranks
     added_s, own_s = {}, {}
     for size in task.extrapolate_from:
-        small = resized(task, size)
+        small = _resized(task, size)
         times = simulate(small)
         added_s[size] = times.total_s - simulate(only_formation(small)).total_s
         own_s[size] = times.allgather_s or 0.0
@@ -94,7 +94,7 @@ def extrapolate(task: Task, simulate: Callable[[Task], Times]) -> Times:
     )
 
 
-def resized(task: Task, n: int) -> Task:
+def _resized(task: Task, n: int) -> Task:
     """Return the task with its first `n` ranks, which start together and have a single root."""
     spec = msgspec.structs.replace(task.spec, nranks=n, start_skew=None, roots=None)
     return Task(spec, replace(task.setting, hosts=task.setting.hosts[:n], formed=None))

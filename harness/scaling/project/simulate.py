@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from emucoll.collectives.dry_run import allow_long_turns
 from emucoll.errors import AlgorithmError, EmucollError, OverLimit, TooManyMessages
-from emucoll.guard import MAX_CPU_S, memory_limit_bytes
+from emucoll.guard import MAX_CPU_S, Guard, memory_limit_bytes
 from emucoll.harness.runtime.processes.pool import Limits, ProcessPool
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.runtime.simulation.groups import GroupProjection
@@ -21,7 +21,6 @@ from emucoll.harness.scaling.project.shared_formations import (
     NO_ALLGATHER,
     simulate_sharing_formations,
 )
-from emucoll.harness.scaling.project.trials import make_trial, reason_to_give_up, trial_size
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.workloads import workload_of
@@ -48,40 +47,23 @@ class Simulators(ProcessPool):
         self, tasks: Sequence[Task], done: Callable[[int], None]
     ) -> list[Times]:
         """Give a task that has reached a limit another budget for extrapolating its AllGather."""
-        hopeless = self._find_hopeless(tasks)
-        others = [task for index, task in enumerate(tasks) if index not in hopeless]
-        simulated = iter(self._simulate_each(others, lambda count: done(len(hopeless) + count)))
-        times = [hopeless.get(index) or next(simulated) for index in range(len(tasks))]
-        again = {}
+        times, again = self._simulate_each(tasks, done), {}
         for index, task in enumerate(tasks):
             was_stopped = times[index].has_failed and times[index].error is None
             is_own_stop = task.budget_s is not None and task.all_ranks is None
             if (
                 was_stopped
                 and is_own_stop
+                and OverLimit.PACE not in times[index].stopped  # smaller jobs are slow as well
                 and is_coroutine(task.spec)
                 and not task.extrapolate_from
             ):
-                sizes = sizes_to_extrapolate_from(task.spec)
-                if index not in hopeless or sizes[-1] < trial_size(task):
-                    again[index] = task._replace(extrapolate_from=sizes)
+                again[index] = task._replace(extrapolate_from=sizes_to_extrapolate_from(task.spec))
         extrapolated = self._simulate_each(list(again.values()), lambda _: None)
         for index, result in zip(again, extrapolated, strict=True):
             if not result.has_failed:
                 times[index] = result._replace(stopped=times[index].stopped)
         return times
-
-    def _find_hopeless(self, tasks: Sequence[Task]) -> dict[int, Times]:
-        """Return the result of each task whose trial shows that it cannot finish, by its index."""
-        trials = {index: trial for index, task in enumerate(tasks) if (trial := make_trial(task))}
-        # The user's modules may keep a table for the first size that they have seen.
-        with Simulators(self.max_processes) as separate:
-            results = separate._simulate_each(list(trials.values()), lambda _: None)
-        return {
-            index: failed_with(reason)
-            for index, times in zip(trials, results, strict=True)
-            if (reason := reason_to_give_up(trials[index], times))
-        }
 
     def _simulate_each(self, tasks: Sequence[Task], done: Callable[[int], None]) -> list[Times]:
         all_ranks = sum(task.spec.nranks for task in tasks)
@@ -135,6 +117,8 @@ def simulate(task: Task) -> Times:
     """Return a job's times: those of its formation and AllGather, its plan, or its program, and
     then those of its process groups. Raises HarnessError if it fails, unless the task may.
     """
+    if Guard.current is not None:
+        Guard.current.gives_up_early = task.budget_s is not None
     try:
         # A rank that computes for long uses up the budget, and is not taken to be in a loop.
         with expect_repeats(task.repeats), allow_long_turns(2 * (task.budget_s or 0.0)):

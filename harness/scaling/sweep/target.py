@@ -173,7 +173,7 @@ def _with_estimate(standing: Standing, estimate: Estimate) -> Standing:
         stop = OverLimit(*times.stopped)
         unfinished = f"its simulation of {size} {stop.need}"
         advice = [stop.advice] if stop.line or stop.limit == stop.MEMORY else []
-        if stop.limit == stop.CPU:
+        if stop.limit in (stop.CPU, stop.PACE):
             advice.append("To wait longer, raise --budget.")
         standing = replace(
             standing, unfinished=". ".join([unfinished, " ".join(advice)]).rstrip(". ")

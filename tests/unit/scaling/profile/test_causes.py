@@ -1,7 +1,5 @@
 """The profile of a program or a formation follows causes, and proves its verdict."""
 
-from pathlib import Path
-
 from contextlib import chdir
 from pathlib import Path
 
