@@ -133,6 +133,7 @@ def test_long_request_is_explained_in_the_runs_of_a_check_too() -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.alone
 def test_small_target_has_a_critical_path_as_long_as_its_ordinary_simulation() -> None:
     program = f"{CAUSES}:long_read"
     spec = ProfileSpec(n=(8, 16), target=512, budget_s=3600, chooses_sizes=True, program=program)

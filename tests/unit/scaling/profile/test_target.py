@@ -49,6 +49,7 @@ def blames(result: ProfileResult, name: str) -> bool:
 
 
 @pytest.mark.full
+@pytest.mark.alone
 def test_the_figures_are_those_of_an_ordinary_run() -> None:
     result = profiled("neighbour")
     options = {"program": f"{PLANTED}:neighbour", "world": "virtual", "cluster": "h100-roce-98k"}
@@ -65,6 +66,7 @@ def test_the_figures_are_those_of_an_ordinary_run() -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.alone
 def test_the_total_ends_with_the_last_rank() -> None:
     """emucoll then waits for the answer to each rank's last `set`, one rank after another."""
     options = {"program": f"{PLANTED}:only_sets", "world": "virtual", "cluster": "h100-roce-98k"}
@@ -103,6 +105,7 @@ def test_a_cost_that_only_the_target_has_is_the_bottleneck() -> None:
 
 
 @pytest.mark.full
+@pytest.mark.alone
 def test_the_same_holds_for_a_formation() -> None:
     result, _ = profile_with_target(TARGET, formation=f"{PLANTED}:SlowAbove", allgather="none")
     assert result.verdict is not None and blames(result, "SlowAbove")
