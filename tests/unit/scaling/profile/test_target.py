@@ -113,6 +113,7 @@ def test_the_same_holds_for_a_formation() -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.alone
 def test_a_projection_that_the_target_contradicts_is_not_shown() -> None:
     result = profiled("capped_stagger", target=1536)
     assert result.total_at_target_s == pytest.approx(0.256, abs=0.08)  # and not 1.5 s
