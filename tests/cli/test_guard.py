@@ -162,13 +162,16 @@ def test_code_that_swallows_the_stop_is_stopped_again(tmp_path: Path) -> None:
 from emucoll.errors import OverLimit
 from emucoll.guard import guarded
 
+def spin():  # Python 3.11 can miss a `try` that begins with the interrupted loop
+    while True: abs(0)
+
 try:
     with guarded(max_cpu_s=0.1):
         try:
-            while True: abs(0)
+            spin()
         except BaseException:
             print("swallowed")
-        while True: abs(0)
+        spin()
 except OverLimit as error:
     print(error.limit)
 """
