@@ -138,5 +138,6 @@ def test_json_and_files_on_a_terminal_stay_valid(tmp_path: Path) -> None:
         piped = subprocess.check_output([sys.executable, "-m", "emucoll", *arguments.split()])
         assert show(arguments, 30, tmp_path).text.rstrip() == piped.decode().rstrip()
     template = show("clusters h100-roce-16k", 40, tmp_path).text
-    link = {"link_bandwidth": "12.5GB"}  # a file does not inherit it
+    bandwidth = {"value": "12.5GB", "low": "12.5GB", "high": "50GB", "assumption": "see above"}
+    link = {"link_bandwidth": bandwidth}  # a file does not inherit it
     assert tomllib.loads(template) == {"extends": "h100-roce-16k", "network": link}

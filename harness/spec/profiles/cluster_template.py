@@ -57,8 +57,10 @@ def _describe_key(
         setting = f"{name} = {_to_toml(value, key.kind)}"
         if name in HOST_BANDWIDTHS and not profile.files:
             if value.low < value.high:
-                limits = f'low = {_quote(low)}, high = {_quote(high)}, assumption = "see above"'
-                setting = f"{name} = {{ value = {_to_toml(value, key.kind)}, {limits} }}"
+                # An inline table cannot be broken, and would be wider than a terminal.
+                middle = _format(value.value, key.kind)
+                parts = {"value": middle, "low": low, "high": high, "assumption": "see above"}
+                setting = "\n".join(f"{name}.{part} = {_quote(parts[part])}" for part in parts)
             remark = f"{key.meaning} A file does not inherit it from a built-in cluster."
             return [*prose(remark), *prose(origin), setting]
         return [*prose(key.meaning), *prose(origin), f"# {setting}"]
