@@ -108,13 +108,16 @@ def test_without_perf_there_are_timers_and_a_remedy(tmp_path: Path) -> None:
     for tool in ("nm", "cc", "ld", "as"):
         (tools / tool).symlink_to(shutil.which(tool) or tool)
     prepare(str(debian_nccl()))
+    # In smaller jobs each timer shows a few milliseconds, so that noise decides which one leads.
+    sizes = "-np", "512..8192", "--ranks-per-host", 2, "--target", 98304
     with Commands(tmp_path).start(
-        "profile", "--library", debian_nccl(), *SMALL, "--ranks-per-host", 2, "--json",
-        "--out", tmp_path / "out", env={"PATH": str(tools)},
+        "profile", "--library", debian_nccl(), *sizes, "--json", "--out", tmp_path / "out",
+        env={"PATH": str(tools), "NCCL_MIN_NCHANNELS": "16"},
     ) as running:  # fmt: skip
         ended = running.end(within_s=800)
     assert "install linux-perf" in ended.warnings["not-sampled"]
-    assert ended.document["verdict"]["phase"] in ended.document["library"]["timers"]
+    assert ended.document["verdict"]["phase"] == "allgathers"  # the timer around the ring check
+    assert "allgathers" in ended.document["library"]["timers"]
     assert ended.document["prediction"]["sum_of"] == "timers"
     assert "install linux-perf" in (tmp_path / "out" / "report.html").read_text()
 

@@ -45,7 +45,8 @@ def test_a_replica_is_killed_every_20_seconds(tmp_path: Path) -> None:
         for number in range(1, 10)
         for word in ("--inject", f"replica={number}:kill@{20 * number}s,back=3s")
     ]
-    job = ("--replicas", 12, "--ranks-per-replica", 340, "--steps", 95, *kills, "--json")
+    steps = ("--steps", 95, "--step-time", "2s")  # the job outlasts the kills on any machine
+    job = ("--replicas", 12, "--ranks-per-replica", 340, *steps, *kills, "--json")
     with Commands(tmp_path).start("ft", "run", *job) as running:
         result = running.end(within_s=1200).document
     assert (result["steps"], result["wrong"], result["broken"]) == (95, 0, [])

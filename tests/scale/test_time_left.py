@@ -43,8 +43,9 @@ class Recorded(Silent):
 
 
 JOBS: dict[str, tuple[dict[str, Any], int]] = {
-    # The last quarter of a formation takes half a second, so a single run's ratio is very noisy.
-    "ring": ({"np": 6144, "allgather": "ring", "steps": 256}, 7),
+    # A fast machine forms this ring in a second, so a single run's ratio is very noisy. With half
+    # as many ranks, the first quarter is mostly warm-up, and its estimate is twice too long.
+    "ring": ({"np": 12288, "allgather": "ring", "steps": 128}, 7),
     # With records of 28 bytes this one ends within a second, and no shorter time is estimated.
     "pipelined": ({"np": 6144, "allgather": "ring-pipelined", "record_bytes": 512}, 5),
     "root": ({"np": 6144, "formation": "nccl-root", "allgather": "ring-bidir", "steps": 32}, 5),

@@ -87,7 +87,10 @@ def test_a_finished_run_of_an_allgather_keeps_its_computation() -> None:
     assert failure is None and target_run_of(result).outcome == "finished"
     assert result.verdict is not None and blames(result, "in_root")
     assert is_within(3, result.verdict.at_target, hashing_s(1536))
-    assert is_within(1.5, result.total_at_target_s, result.verdict.at_target or 0)
+    # The waiting is simulated, so it does not shrink with the hashing on a faster processor.
+    waiting_s = sum(row.seconds for row in result.stacks_at_target if row.activity == "waiting")
+    assert waiting_s < 0.3
+    assert is_within(1.1, result.total_at_target_s, waiting_s + (result.verdict.at_target or 0))
     widest = max(result.stacks_at_target, key=lambda stack: stack.seconds)
     assert widest.is_bottleneck
 
