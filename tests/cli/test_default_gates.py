@@ -20,8 +20,9 @@ def main(store, rank, world_size):
 """
 LOOP = """\
     if rank == 0:
-        sum(a == b for a in range(world_size) for b in range(world_size))
+        sum(str(a) == str(b) for a in range(world_size) for b in range(world_size))
 """
+"""At the target, it exceeds the default budget several times even on a fast processor."""
 
 
 @pytest.mark.sampled
