@@ -19,13 +19,14 @@ check(range(n))
 tables = []
 for _ in range(50):
     sum(range(200_000))
-    tables.append(b"x" * (100 * n))
+    tables.append(b"x" * (400 * n))
 buffer = torch.empty(n, 1024, device="cuda")
 """
 """With the preamble, the loop is at lines 8 and 9, and the allocations are at 14 and 15.
 
 The memory that grows before the first sample notices it is charged to the sampled line, so the
-allocating loop has to last for many samples.
+allocating loop has to last for many samples. The memory is then read every 0.1 ms, and each
+allocation has to outlast that on a fast processor too.
 """
 
 
@@ -41,7 +42,7 @@ def source_in_torch(location: str) -> str:
 
 @pytest.mark.ci
 def test_planted_time_and_memory_are_named(scripts: Scripts) -> None:
-    # Two sizes must show a growth. At 1,024 ranks, the tables fit into memory that imports freed.
+    # Two sizes must show a growth. In small jobs, the tables fit into memory that imports freed.
     options = ("-np", "512,2048,4096", "--real-ranks", "0", "--out", "out")
     ended = scripts.command("profile", "--script", scripts.write(PLANTED), *options)
     result = ended.document
@@ -51,7 +52,7 @@ def test_planted_time_and_memory_are_named(scripts: Scripts) -> None:
     assert result["verdict"]["callers"] == ["train.py:10 in <module>"]
     first = {finding["resource"]: finding for finding in reversed(result["findings"])}
     assert first["memory"]["location"] == "train.py:14"
-    assert first["memory"]["at_target"] == pytest.approx(50 * 100 * 98_304, rel=0.3)
+    assert first["memory"]["at_target"] == pytest.approx(50 * 400 * 98_304, rel=0.3)
     assert first["gpu-memory"]["location"] == "train.py:15"
     assert first["gpu-memory"]["at_target"] == pytest.approx(4096 * 98_304, rel=0.01)
     assert "check (train.py:" in (scripts.folder / "out/target.svg").read_text()
