@@ -59,6 +59,7 @@ def busy_line(helper: object) -> Line:
 
 
 @pytest.mark.ci
+@pytest.mark.alone
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("allgather", "calls"),
