@@ -91,7 +91,7 @@ def test_quadratic_loop_on_rank_0_fails_with_its_line(emucoll: Commands, tmp_pat
     (top / "mine.py").write_text(BASE + LOOP)
     files = ("--markdown", "comment.md", "--flame-graph", "difference.svg")
     ended = emucoll("check", "--program", "mine:main", "--base", "main", *files, "--json", cwd=top)
-    assert ended.document["target_run"]["outcome"] == "too-slow"
+    assert ended.document["target_run"]["outcome"] == "not-tried"
     assert ended.exit_code == 1
     failed = [gate for gate in ended.document["gates"] if gate["verdict"] != "pass"]
     assert [(gate["metric"], gate["location"]) for gate in failed] == [

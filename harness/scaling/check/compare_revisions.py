@@ -15,9 +15,9 @@ from emucoll.harness.scaling.check.checkouts.worktrees import (
     temporary_worktree,
     working_tree,
 )
-from emucoll.harness.scaling.check.decide.profile_gates import profile_arguments
-from emucoll.harness.scaling.check.spec import CheckSpec, Run
+from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.compare.operands import Pair, Runs
+from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.profile.target_flame_graph import NO_DIFFERENCE, difference_svg
 
 
@@ -75,9 +75,8 @@ def run_revisions(
             def report(tree: Tree, stage: str, share: float) -> None:
                 progress(f"profiling {tree.name}: {stage}", (1 + min(0.98, share)) / 2)
 
-            check = CheckSpec(file="", runs=(), gates=(), profile="all")
-            options = profiled[0].profile_options(check.target)
-            arguments = profile_arguments(options, check, nranks=None)
+            # The brief profiles of a check end too early to give a computation's time a figure.
+            arguments = ("profile", *profiled[0].profile_options(DEFAULT_TARGET))
             svg = difference_svg(*side_by_side.profile_in_all_trees(arguments, report))
     warnings = [*libraries.warnings(), *([NO_DIFFERENCE] if profiled and svg is None else [])]
     # Each side is a set of several runs, like the result of a sweep.
