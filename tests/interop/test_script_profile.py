@@ -41,7 +41,7 @@ def source_in_torch(location: str) -> str:
 
 
 @pytest.mark.ci
-@pytest.mark.alone  # the loop is told from its function by the growth of their times
+@pytest.mark.alone  # under load, the samples may blame the helper instead of the loop
 def test_planted_time_and_memory_are_named(scripts: Scripts) -> None:
     # Two sizes must show a growth. In small jobs, the tables fit into memory that imports freed.
     options = ("-np", "512,2048,4096", "--real-ranks", "0", "--out", "out")
