@@ -5,6 +5,7 @@ import re
 import shlex
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -132,7 +133,9 @@ def test_a_global_that_a_restart_should_reset_is_named(emucoll: Commands, tmp_pa
 
 @pytest.mark.ci
 def test_a_search_that_runs_out_of_time_is_no_pass(emucoll: Commands) -> None:
+    began_s = time.monotonic()
     ended = search(emucoll, "examples.election:elect", "--budget", "1ms")
+    assert 0.001 < ended.document["seconds"] < time.monotonic() - began_s
     assert (ended.exit_code, ended.document["search"]["covered_points"]) == (4, 0)
 
 

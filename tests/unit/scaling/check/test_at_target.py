@@ -1,6 +1,7 @@
 """The gates on two profiles, and the picture of their difference."""
 
 import pytest
+from msgspec.structs import replace
 
 from emucoll.harness.scaling.check.decide.endings import FAILURES, judge_failures, judge_unfinished
 from emucoll.harness.scaling.check.decide.profile_gates import (
@@ -45,6 +46,25 @@ def test_regression_fails_with_its_line(name: str, size: int, metric: str) -> No
     assert gate.verdict == "fail"
     assert source_at(gate.location).endswith(f"# {name}")
     assert "98,304 ranks" in str(gate.note)
+
+
+@pytest.mark.ci
+def test_the_computation_that_has_risen_is_blamed_and_not_the_longest() -> None:
+    profile = profile_of("hidden_loop", max_size=LARGE)
+    computation = next(finding for finding in profile.findings if finding.resource == "cpu")
+
+    def with_lines(**seconds: float) -> ProfileResult:
+        findings = [
+            replace(computation, source_line=name, location=f"{name}.py:1", at_target=line_s)
+            for name, line_s in seconds.items()
+        ]
+        return replace(profile, findings=findings, figures=findings)
+
+    # Measured time has to triple before the gate fails.
+    base = with_lines(old=1000.0)
+    candidate = with_lines(old=1000.0, first=800.0, second=950.0, third=900.0)
+    gates = {gate.metric: gate for gate in judge_profiles(Profiles("", base, candidate), "all")}
+    assert (gates[COMPUTATION].verdict, gates[COMPUTATION].location) == ("fail", "second.py:1")
 
 
 @pytest.mark.full

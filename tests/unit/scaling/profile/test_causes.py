@@ -90,6 +90,23 @@ def main(store, rank, n):
     assert "poll" in causes["polled_chain.py:4"] and "pause" in causes["polled_chain.py:5"]
 
 
+@pytest.mark.ci
+def test_a_chain_through_a_polled_counter_takes_as_long_as_all_its_work(tmp_path: Path) -> None:
+    (tmp_path / "counter_chain.py").write_text("""\
+import time
+
+def main(store, rank, n):
+    while rank and not store.add(f"done/{rank - 1}", 0):
+        time.sleep(0.05)
+    time.sleep(1)
+    store.add(f"done/{rank}", 1)
+""")
+    with chdir(tmp_path):
+        verdict = small_profile(target=16, program="counter_chain:main").verdict
+    assert verdict is not None and verdict.location == "counter_chain.py:6"
+    assert verdict.at_target == pytest.approx(16, rel=0.02)
+
+
 @full
 def test_turns_of_groups_add_up() -> None:
     verdict = verdict_of("waves", max_size=2048)

@@ -8,6 +8,8 @@ from msgspec.structs import replace
 
 from emucoll.harness.results.analysis.curves import LINEAR, ONE, QUADRATIC, Estimate
 from emucoll.harness.scaling.profile.causes.decide.decision import Breakdown, Impact, decide
+from emucoll.harness.scaling.profile.causes.explain.explanations import explain_computation
+from emucoll.harness.scaling.profile.causes.explain.stacks import seen_stacks
 from emucoll.harness.scaling.profile.causes.measure.calls import COMPUTE, Site
 from emucoll.harness.scaling.profile.causes.measure.observation import (
     BusiestRank,
@@ -151,6 +153,33 @@ def test_a_line_that_has_stopped_a_run_leaves_the_total_open() -> None:
     [culprit] = [impact for impact in decided.impacts if impact.has_stopped_run]
     assert (culprit.cause.site.line, culprit.least_s) == (COMPUTES, 30.0)
     assert not (culprit.time.is_supported or decided.total.is_supported)
+
+
+def test_the_flame_graph_of_a_stopped_run_is_marked_as_a_lower_bound() -> None:
+    runs = waiting(lambda n: n / 1000)
+    finished = seen_stacks(runs[-1], decide(runs, TARGET))
+    assert (finished.n, finished.is_lower_bound) == (6144, False)
+
+    stopped = replace(run_with(12_288, 200.0), ending="stopped")
+    seen = seen_stacks(runs[-1], decide([*runs, stopped], TARGET, surprise=stopped))
+    assert (seen.n, seen.is_lower_bound) == (12_288, True)
+    assert [stack.seconds for stack in seen.stacks] == [200.0]
+
+
+@pytest.mark.parametrize(
+    ("power", "who", "remedy"),
+    [
+        (0, "rank 0", "Make this code faster"),
+        (1, "rank 0", "Divide this work among the ranks"),
+        (1, None, "only its own part"),
+        (2, None, "all pairs of ranks"),
+    ],
+)
+def test_the_remedy_for_a_computation_fits_its_growth(
+    power: int, who: str | None, remedy: str
+) -> None:
+    top = longest(decide([run_with(n, rank_s=(n / 100) ** power) for n in SIZES], TARGET))
+    assert remedy in explain_computation(top, who, is_serial=False).fix
 
 
 @pytest.mark.parametrize(("power", "may_never_end"), [(2, False), (1, True)])

@@ -92,6 +92,17 @@ def test_a_run_that_never_ends_is_a_surprise_and_ends_the_climb(climb: Climb) ->
     assert climbed.at_target is None and steps_s(climbed) < 65
 
 
+def test_only_smaller_runs_that_have_finished_count_as_evidence_for_a_size() -> None:
+    runs = [
+        Observation(n=8, ending="finished"),
+        Observation(n=16, ending="stopped"),
+        Observation(n=32, ending="finished"),
+    ]
+    measured = Ladder(SPEC, runs, 8, lambda *_: None)
+    assert [run.n for run in measured.finished()] == [8, 32]
+    assert [run.n for run in measured.finished(below=32)] == [8]
+
+
 @pytest.mark.parametrize(
     ("costs", "predicted"),
     [((4, 16), 64), ((16, 16), 32), ((0, 100), 800), ((0.1, 0.9), 0)],
