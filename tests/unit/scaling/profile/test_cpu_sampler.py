@@ -88,7 +88,8 @@ def lines_with_samples(file: Path, ranks: int, items: int, repeats: int) -> set[
         ),
         pytest.param(BEFORE_A_WAIT, 10, 1_000_000, 4, id="before-a-wait", marks=pytest.mark.ci),
         pytest.param(WITHOUT_A_LOOP, 40, 1_000_000, 1, id="without-a-loop", marks=pytest.mark.ci),
-        pytest.param(TWO_SLOW_CALLS, 20, 500_000, 1, id="two-calls", marks=pytest.mark.ci),
+        # The second line has 14% of the time. With only 75 samples, 1 run in 40 gave it under 8%.
+        pytest.param(TWO_SLOW_CALLS, 150, 500_000, 1, id="two-calls", marks=pytest.mark.ci),
         pytest.param(SLOW_IN_ONE_RANK, 100, 500_000, 1, id="one-rank", marks=pytest.mark.ci),
     ],
 )
