@@ -27,6 +27,17 @@ def test_the_rank_that_never_enqueued_the_call(tmp_path: Path) -> None:
     assert diagnose_lines(tmp_path, *parts, "world_size=4").culprits[0].certain
 
 
+def test_an_idle_rank_while_the_others_wait_for_a_message(tmp_path: Path) -> None:
+    """Receives are numbered apart from collectives, so no number shows that rank 3 is behind."""
+    waits = [timeout(rank, 2, "RECV") for rank in range(3)]
+    idle = dump_signal(3, 8, 8)
+    result = diagnose_lines(tmp_path, waits, idle)
+    assert (blamed(result), result.victims) == (("hang", [3]), [0, 1, 2])
+    assert not result.culprits[0].certain
+    idle_line, waiting_line = result.lines
+    assert idle.startswith(idle_line.text) and waiting_line.text == waits[0]
+
+
 def test_a_call_that_only_one_rank_makes(tmp_path: Path) -> None:
     idle = (dump_signal(rank, 8, 8) for rank in range(1, 8))
     assert blamed(diagnose_lines(tmp_path, timeout(0), idle)) == ("hang", [0])

@@ -2,10 +2,16 @@
 and networks. Times are held against arithmetic.
 """
 
+from dataclasses import replace
 from statistics import median
 
 import pytest
 
+from emucoll.collectives import RING
+from emucoll.collectives.rings import Ring
+from emucoll.collectives.schedule import Exchange
+from emucoll.errors import HarnessError
+from emucoll.harness.runtime.simulation.communicators import Communicators
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.spec.groups import Grid, GroupInit, parse_groups
 from emucoll.harness.spec.profiles.clusters import Setting, sequential_hosts
@@ -78,3 +84,35 @@ def test_a_group_is_as_fast_beside_many_others() -> None:
         median(times_of(f"tp=4,dp={count}", "new", 8, costs)["groups.tp"]) for count in (2, 16)
     )
     assert beside_15 == pytest.approx(beside_1, rel=0.02)
+
+
+class EvenRing(Ring):
+    """A user's ring that works for all ranks of a job, but not for each of its groups."""
+
+    def exchanges(self, n: int, step: int) -> tuple[Exchange, ...]:
+        if n % 2:
+            raise ValueError("the number of ranks must be even")
+        return super().exchanges(n, step)
+
+
+def test_a_group_whose_allgather_fails_after_its_formation_gets_no_time() -> None:
+    triples, pairs = kinds = parse_groups("tp=3,dp=2")
+    spec = Spec(
+        nranks=6,
+        allgather="ring",
+        groups=kinds,
+        group_init="new",
+        world="virtual",
+        cluster="none: the setting is given",
+    )
+    setting = Setting(hosts=sequential_hosts(6, 8), costs=Costs(send_s=US), iteration_s=0.0)
+    resolved = resolve(spec)
+    [first] = resolved.plan.gathers  # when a rank has finished this one, all have formed the ring
+    second = replace(first, phase="second", schedule=EvenRing(**vars(RING)))
+    plan = replace(resolved.plan, steps=(first, second))
+    communicators = Communicators(replace(resolved, plan=plan), setting)
+    [(_, _, pair)], [(_, _, triple)] = map(communicators.for_kind, (pairs, triples))
+    assert pair is not None and triple is not None
+    assert min(pair.steps_s([0.0] * 2)) > 0
+    with pytest.raises(HarnessError, match=r"group of 3 ranks failed.*must be even"):
+        triple.steps_s([0.0] * 3)
