@@ -13,9 +13,11 @@ AMPLE_S = 150
 
 
 @cache
-def small_profile(target: int = 98_304, max_size: int = 32, **code: str) -> ProfileResult:
+def small_profile(
+    target: int = 98_304, max_size: int = 32, budget_s: float = AMPLE_S, **code: str
+) -> ProfileResult:
     """Return the profile of the code that a keyword names, from at most `max_size` ranks."""
-    limits = {"budget_s": AMPLE_S, "max_np": max_size, "chooses_sizes": True}
+    limits = {"budget_s": budget_s, "max_np": max_size, "chooses_sizes": True}
     spec = ProfileSpec(n=(4, 8), target=target, **limits, **code)  # type: ignore[arg-type]
     result = ProfileResult(ok=False, spec=spec)
     conclude(

@@ -26,7 +26,7 @@ alone = [full, pytest.mark.alone]
 
 def verdict_of(name: str, **sizes: int) -> Finding:
     result = small_profile(program=f"{CAUSES}:{name}", **sizes)
-    assert result.verdict is not None, result.error
+    assert result.verdict is not None, result.error and result.error.evidence
     assert source_at(result.verdict.location).endswith(f"# {name}"), result.verdict.text
     return result.verdict
 
@@ -51,7 +51,8 @@ def simulated_s(n: int, **code: str) -> float | None:
         ("host_chain", 128, "n", "one after another", 0.01 * TARGET / 8),
         pytest.param("background_thread", 64, "constant", "does not depend", 30, marks=full),
         pytest.param("waits_for_all_keys", 64, "n²", "more keys", None, marks=full),
-        pytest.param("long_upload", 256, "n", "keep the store busy", None, marks=full),
+        # Other tests add noise to the measured time of its allocations.
+        pytest.param("long_upload", 256, "n", "keep the store busy", None, marks=alone),
         pytest.param("race", 256, "n²", "race for one key", None, marks=full),
         pytest.param("timeout", 64, "constant", "timeout expires", 20, marks=full),
         pytest.param("slow_server", 2048, "n", "after another", 0.003 * TARGET, marks=full),
@@ -248,22 +249,31 @@ def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: 
     [
         pytest.param("FixedStagger", 32, "sleep(STAGGER_S", "n", marks=pytest.mark.ci),
         pytest.param("SlowRank", 32, "sleep(SLOW_S", "constant", marks=pytest.mark.ci),
-        pytest.param("BusyPolling", 2048, "flag", "n²", marks=alone),
+        # With 2,048 ranks, the loop takes only 30 ms, which leaves few samples for a fit.
+        pytest.param("BusyPolling", 8192, "flag", "n²", marks=alone),
         pytest.param("StoreBarrier", 1024, "store.add(key, 0)", "none fits", marks=full),
     ],
 )
 def test_line_of_a_formation_is_named(name: str, size: int, code: str, law: str) -> None:
     formation = f"{FORMATIONS}:{name}"
-    verdict = small_profile(max_size=size, formation=formation, allgather="none").verdict
-    assert verdict is not None
+    result = small_profile(max_size=size, formation=formation, allgather="none")
+    verdict = result.verdict
+    assert verdict is not None, result.error and result.error.evidence
     assert code in source_at(verdict.location)
     assert verdict.law == law
 
 
+def profile_of_waiting_for_all_hosts() -> ProfileResult:
+    """The usual budget may end before the largest size on a slow machine."""
+    code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
+    result = small_profile(max_size=24_576, budget_s=900, **code)
+    assert max(result.simulated_sizes) == 24_576
+    return result
+
+
 @full
 def test_one_growing_request_of_a_formation_is_not_taken_for_many() -> None:
-    code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
-    verdict = small_profile(max_size=24_576, **code).verdict
+    verdict = profile_of_waiting_for_all_hosts().verdict
     assert verdict is not None
     assert "store.wait(" in source_at(verdict.location)
     assert "more keys" in verdict.cause and "4 KiB" in verdict.cause
@@ -275,8 +285,7 @@ def test_the_command_for_a_slow_target_outlasts_the_default_deadline() -> None:
     """12,288 hosts send 12,288 keys each, which the store parses about 36 times in 120 ns. That
     takes 11 minutes, and `run` would give up after 10.
     """
-    code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
-    summary = render_summary(build_report(small_profile(max_size=24_576, **code)))
+    summary = render_summary(build_report(profile_of_waiting_for_all_hosts()))
     assert "--deadline 1h" in summary
 
 
