@@ -51,7 +51,7 @@ def simulated_s(n: int, **code: str) -> float | None:
         ("host_chain", 128, "n", "one after another", 0.01 * TARGET / 8),
         pytest.param("background_thread", 64, "constant", "does not depend", 30, marks=full),
         pytest.param("waits_for_all_keys", 64, "n²", "more keys", None, marks=full),
-        # Other tests add noise to the measured time of its allocations.
+        # This profile has been undecided when other tests ran beside it.
         pytest.param("long_upload", 256, "n", "keep the store busy", None, marks=alone),
         pytest.param("race", 256, "n²", "race for one key", None, marks=full),
         pytest.param("timeout", 64, "constant", "timeout expires", 20, marks=full),
