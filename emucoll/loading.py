@@ -12,7 +12,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable, Iterable
-from contextlib import redirect_stdout
+from contextlib import AbstractContextManager, redirect_stdout
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, get_args
 
@@ -30,6 +30,7 @@ from emucoll.plans.nccl import MULTIROOT, with_several_roots
 from emucoll.plans.releases import registered_name, with_retries_of
 from emucoll.plans.steps import Gather, Local, Plan, Step
 from emucoll.plans.validation import mistakes
+from emucoll.private_files import importing_users_code
 from emucoll.programs.program import Program, ProgramModules
 from emucoll.source_files import is_users_file, loaded_own_modules
 from emucoll.wire.nccl import CheckInLayout
@@ -90,6 +91,23 @@ _imported_with: dict[str, set[str]] = {}
 def has_imported_users_code() -> bool:
     """Return whether this process has tried to import a module that the user named."""
     return bool(_imported_with)
+
+
+def named_modules() -> list[str]:
+    """Return the modules that the user has named, including one that is about to be imported."""
+    return list(_imported_with)
+
+
+def is_named_by_user(module_name: str) -> bool:
+    """Return whether a module is in the same package as one of these, which may be installed."""
+    package = module_name.partition(".")[0]
+    return any(package == named.partition(".")[0] for named in _imported_with)
+
+
+def _importing(module_name: str) -> AbstractContextManager[object]:
+    """Return the context in which the user's code is first run."""
+    _imported_with.setdefault(module_name, set())
+    return importing_users_code()
 
 
 def imported_with(module_names: Iterable[str]) -> set[str]:
@@ -198,7 +216,11 @@ def find_program(path: str) -> Program:
             f"program {path!r}: expected package.module:function, as in mine:main{hint}"
         )
     # Import with the patches in place, so that what the module binds at import is emulated too.
-    with emulate(path), (first_import := FirstImport(module_name)).watching():
+    with (
+        _importing(module_name),
+        emulate(path),
+        (first_import := FirstImport(module_name)).watching(),
+    ):
         module = _import_module("program", path, module_name)
     function = _find_attribute("program", path, module, attribute)
     own_modules = sorted(loaded_own_modules(imported_with([module_name])))
@@ -278,12 +300,14 @@ def _load(kind: str, path: str) -> Any:
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute:
         raise UsageError(f"{kind} {path!r}: expected package.module:name")
-    found = _find_attribute(kind, path, _import_module(kind, path, module_name), attribute)
+    with _importing(module_name):
+        found = _find_attribute(kind, path, _import_module(kind, path, module_name), attribute)
     if kind == _ALLGATHER and (inspect.isroutine(found) or isinstance(found, partial)):
         return CoroutineAllGather.of(found, attribute)
     if isinstance(found, type):
         try:
-            found = found()
+            with importing_users_code():
+                found = found()
         except Exception as error:
             raise UsageError(
                 f"{kind} {path}: {attribute} is a class that cannot be instantiated without "
@@ -350,7 +374,8 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
         )
     torch_checkout.install()
     try:
-        with redirect_stdout(sys.stderr), guarded():  # stdout is for results
+        # stdout is for results.
+        with importing_users_code(), redirect_stdout(sys.stderr), guarded():
             return importlib.import_module(module_name)
     except OverLimit:
         raise

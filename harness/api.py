@@ -13,11 +13,13 @@ and whose `error` says why. Where an event loop is running already, as in a note
 """
 
 import asyncio
+import functools
+import inspect
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import msgspec
 
@@ -28,6 +30,9 @@ from emucoll.formation.base import Formation
 from emucoll.harness.report.progress import Callback
 from emucoll.harness.resilience.ft.schema import FuzzResult
 from emucoll.harness.results.schema import RunFailed, RunResult
+from emucoll.harness.runtime.object_names import name_objects, search_path_inherited
+from emucoll.harness.runtime.private_files.forked_call import call_in_fork
+from emucoll.harness.runtime.processes import file_protection
 from emucoll.harness.scaling.check.defaults import OPTIONS as CHECK_OPTIONS
 from emucoll.harness.scaling.check.defaults import check_subject, default_check, with_target
 from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
@@ -38,9 +43,9 @@ from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.project.schema import ProjectResult
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.spec import launch
-from emucoll.harness.spec.object_names import name_objects, search_path_inherited
 from emucoll.harness.spec.options.grids import expand_options
 from emucoll.harness.spec.run import Spec
+from emucoll.loading import look_in_working_folder
 
 if TYPE_CHECKING:
     from emucoll.harness.scaling.compare.operands import Runs
@@ -80,8 +85,82 @@ Progress = Callable[[str, float, str], None]
 """The type of the argument `progress`. It is a function that emucoll calls at most twice a second.
 It receives the name of the stage, the completed share from 0 to 1, and a description.
 """
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+_CODE_ARGUMENTS = ("program", "invariant", "formation", "allgather", "plan", "file")
 
 
+def _reject_running_loop(name: str) -> None:
+    """Raise UsageError if an event loop is running in this thread: the function `name` starts a
+    loop of its own, and loops cannot be nested.
+    """
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return
+    raise UsageError(
+        f"{name}() cannot be called while an event loop is running, as in a notebook. Use "
+        f"`await asyncio.to_thread({name}, …)` instead."
+    )
+
+
+def _warn_of_untrusted_code_cache() -> None:
+    """Warn the caller of an API function if cached compiled code is not trusted."""
+    if (message := describe_ignored_files()) is not None:
+        # Level 3 is the user's code: above this function, and above the API function.
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+
+
+def _names_code(name: str, value: object) -> bool:
+    """Return whether an argument may lead to code of the user's, other than a script."""
+    if isinstance(value, Spec):
+        value = msgspec.structs.asdict(value)
+    if isinstance(value, dict):
+        return any(_names_code(key, item) for key, item in value.items())
+    if isinstance(value, list | tuple):
+        return any(_names_code(name, item) for item in value)
+    if name not in _CODE_ARGUMENTS or value is None:
+        return False
+    return not isinstance(value, str) or ":" in value or value.endswith(".toml")
+
+
+def _may_run_users_code(starts_loop: bool) -> Callable[[Callable[_P, _T]], Callable[_P, _T]]:
+    """Return a decorator that makes a call in a fork if the call has code of the user's."""
+
+    def decorate(function: Callable[_P, _T]) -> Callable[_P, _T]:
+        @functools.wraps(function)
+        def call(*arguments: _P.args, **keywords: _P.kwargs) -> _T:
+            if starts_loop:
+                _reject_running_loop(function.__name__)
+            if function.__name__ != "specs":
+                _warn_of_untrusted_code_cache()
+            bound = inspect.signature(function).bind(*arguments, **keywords)
+            if file_protection.protection is not None or not _names_code("", bound.arguments):
+                return function(*arguments, **keywords)
+
+            def call_with(progress: Progress) -> _T:
+                if bound.arguments.get("progress") is not None:
+                    bound.arguments["progress"] = progress
+                return function(*bound.args, **bound.kwargs)
+
+            look_in_working_folder()
+            wanted = _choose_protection(function.__name__, bound.arguments)
+            return call_in_fork(call_with, bound.arguments.get("progress"), wanted)
+
+        return call
+
+    return decorate
+
+
+def _choose_protection(name: str, arguments: dict[str, Any]) -> file_protection.Protection:
+    given = [arguments["spec"]] if name == "run" else arguments.get("specs", ())
+    return file_protection.Protection(
+        keeps_changes=name == "run" and not arguments["spec"].private_files,
+        uses_hosts=any(run.launch for run in given) or "launcher" in arguments.get("options", ()),
+    )
+
+
+@_may_run_users_code(starts_loop=False)
 def specs(**options: Option) -> list[Spec]:
     """Return a spec for every combination of the options. You can give several values for `np`,
     `plan`, `formation`, `allgather`, `record_bytes`, `library`, `program` and `script`.
@@ -112,27 +191,7 @@ def spec(out: str | Path | None = None, **options: Option) -> Spec:
     return msgspec.structs.replace(combinations[0], out=None if out is None else str(out))
 
 
-def _reject_running_loop(name: str) -> None:
-    """Raise UsageError if an event loop is running in this thread: the function `name` starts a
-    loop of its own, and loops cannot be nested.
-    """
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return
-    raise UsageError(
-        f"{name}() cannot be called while an event loop is running, as in a notebook. Use "
-        f"`await asyncio.to_thread({name}, …)` instead."
-    )
-
-
-def _warn_of_untrusted_code_cache() -> None:
-    """Warn the caller of an API function if cached compiled code is not trusted."""
-    if (message := describe_ignored_files()) is not None:
-        # Level 3 is the user's code: above this function, and above the API function.
-        warnings.warn(message, RuntimeWarning, stacklevel=3)
-
-
+@_may_run_users_code(starts_loop=True)
 def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     """Run one spec, as `emucoll run` does, and return its result. Raises UsageError if the run is
     impossible on this machine, and HarnessError if emucoll's own processes cannot start.
@@ -140,13 +199,12 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
         result = run(spec(np=64, world="virtual", cluster="ethernet-64"))
         print(result.total_s if result.ok else result.error.what)
     """
-    _reject_running_loop("run")
-    _warn_of_untrusted_code_cache()
     from emucoll.harness.runtime.run import run as run_spec
 
     return run_spec(spec, Callback(progress))
 
 
+@_may_run_users_code(starts_loop=True)
 def sweep(
     specs: Sequence[Spec],
     out: str | Path,
@@ -169,8 +227,6 @@ def sweep(
         for growth in result.laws:
             print(growth.metric, growth.law)
     """
-    _reject_running_loop("sweep")
-    _warn_of_untrusted_code_cache()
     from emucoll.harness.scaling.sweep.run import sweep as run_sweep
     from emucoll.harness.scaling.sweep.spec import SweepSpec
 
@@ -204,6 +260,7 @@ def law(metric: str, results: Sequence[RunResult]) -> Law:
     return fit_growth_of_runs(metric, results)
 
 
+@_may_run_users_code(starts_loop=True)
 def profile(
     np: Option | None = None,
     target: int | str | None = None,
@@ -223,8 +280,6 @@ def profile(
     With `library="libnccl_static.a"` the verdict's `function` is a C++ function of that NCCL, and
     the result's `prediction` is a rank's CPU at the target.
     """
-    _reject_running_loop("profile")
-    _warn_of_untrusted_code_cache()
     from emucoll.harness.scaling.profile.options import parse_profile_spec
     from emucoll.harness.scaling.profile.run import profile as run_profile
 
@@ -240,6 +295,7 @@ def profile(
     return result
 
 
+@_may_run_users_code(starts_loop=True)
 def project(
     np: Option | None = None,
     cluster: str | Path | None = None,
@@ -261,8 +317,6 @@ def project(
     With `script` and `script_args`, your torchrun script replaces `plan` and `groups`. If it
     fails, the `result` of the exception RunFailed has its error.
     """
-    _reject_running_loop("project")
-    _warn_of_untrusted_code_cache()
     from emucoll.harness.cli.output import try_save_with_chart
     from emucoll.harness.results.file_names import PROJECTION_FILE
     from emucoll.harness.results.saving import lock_directory
@@ -282,6 +336,7 @@ def project(
     return result
 
 
+@_may_run_users_code(starts_loop=False)
 def fuzz(
     program: Function | str, np: int, progress: Progress | None = None, **options: Option
 ) -> FuzzResult:
@@ -340,6 +395,7 @@ def _load_runs(operand: Operand) -> "Runs":
     return runs
 
 
+@_may_run_users_code(starts_loop=False)
 def check(
     file: str | Path | CheckSpec | None = None,
     base: str | None = None,
@@ -363,7 +419,6 @@ def check(
     from emucoll.harness.scaling.check.explain.verdict import was_interrupted
     from emucoll.harness.scaling.check.run import check as run_check
 
-    _warn_of_untrusted_code_cache()
     keys = {"np": "nranks", **{option.key: option.key for option in CHECK_OPTIONS}}
     named = name_objects(options)
     workload = {keys[name]: value for name, value in named.items() if name in keys}

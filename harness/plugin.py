@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
 _SERIOUS_CODES = {
     # The user's files were harmed, may be, or are not what the user expects.
-    "checkpoint-changed",
     "real-files-changed",
     "not-confined",
     "read-only",
+    "files-not-shared",
     "kept-apart",
     # The test passes without having tested what it was written for.
     "no-process-group",
@@ -181,21 +181,9 @@ def _reporting() -> "Iterator[list[Document]]":
 
 def _serious_messages(result: "Document") -> Iterator[str]:
     """Yield what the user has to know about a result, even if the test passes."""
-    from emucoll.harness.results.schema import RunResult
-    from emucoll.harness.results.script import FILES_CHANGED, FileChanges, describe_file_changes
-
     for warning in result.warnings:
         if warning.code in _SERIOUS_CODES:
             yield f"{warning.code}: {warning.text}"
-    if not isinstance(result, RunResult) or result.script is None:
-        return
-    changes = result.script.file_changes or FileChanges()
-    # The command line says this in its verdict, which a test does not print.
-    saved = FileChanges(
-        emulated_checkpoints=changes.emulated_checkpoints, appended=changes.appended
-    )
-    for text in describe_file_changes(saved):
-        yield f"{FILES_CHANGED}: {text}"
 
 
 def _warn(message: str) -> bool:

@@ -31,6 +31,7 @@ from emucoll.collectives.script import Script
 from emucoll.errors import AlgorithmError, OverLimit, TooManyMessages
 from emucoll.guard import following_pace, guarded, interrupted_line, stop_if_out_of_memory
 from emucoll.hosts import RanksPerHost
+from emucoll.private_files import dry_running_users_code
 from emucoll.source_files import name_line
 from emucoll.watchdog import CHECKS, Stuck, interrupt_when_stuck
 
@@ -192,6 +193,7 @@ class DryRun:
             # Record warnings, so that the one about a forgotten `await` can become an error. The
             # function's output goes to stderr, because stdout is for results.
             with (
+                dry_running_users_code(),
                 warnings.catch_warnings(record=True) as self._warnings,
                 redirect_stdout(sys.stderr),
                 guarded(),

@@ -26,6 +26,7 @@ from emucoll.harness.report.progress import Progress
 from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.schema import Document, RunFailed, RunResult
+from emucoll.harness.runtime.processes import file_protection
 from emucoll.harness.spec.options.option import RANKS, Option, OptionGroups, SpecType
 from emucoll.harness.spec.options.remarks import READING, has_remark
 
@@ -226,6 +227,8 @@ def _run_and_exit(
     invocation = Invocation(
         **{name: values.pop(name) for name in _INVOCATION_OPTIONS if name in values}
     )
+    if (protection := file_protection.protection) is not None:
+        protection.uses_hosts = bool(values.get("launcher") or values.get("hosts"))
     try:
         with closing(invocation), compiling.notifying(invocation.note_compiling):
             output = function(invocation, **values)

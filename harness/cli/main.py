@@ -64,8 +64,9 @@ def _run_command() -> "socket.socket":
     gc.disable()  # importing a thousand modules leaves nothing to collect
     from emucoll.harness.cli import commands
     from emucoll.harness.results.failures import interrupted_result
-    from emucoll.harness.runtime.processes import skip_cleanup
+    from emucoll.harness.runtime.processes import file_protection, skip_cleanup
 
+    file_protection.protect_files()
     # This process ends after an interrupt, so a simulation need not be freed.
     skip_cleanup.allow_abandoning()
     gc.freeze()  # later collections skip all that was imported

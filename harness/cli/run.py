@@ -10,11 +10,10 @@ from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command, 
 from emucoll.harness.cli.forkserver import start_fork_server_for
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, restore_out
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.processes import file_protection
 from emucoll.harness.spec.options.option import COUNT, Option
 from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, common_groups_first, make_spec
 from emucoll.harness.spec.run import Spec
-from emucoll.harness.spec.workloads import workload_type
-from emucoll.loading import look_in_working_folder
 
 _OPTIONS = {
     **RUN_OPTIONS,
@@ -66,11 +65,8 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
     from emucoll.harness.scaling.history.recorder import HistoryRecorder
 
     progress = invocation.progress
-    if options["private_files"] and workload_type(options).supports("private_files"):
-        from emucoll.harness.runtime.simulation.program_files import import_before_run
-
-        look_in_working_folder()
-        import_before_run(options["program"])
+    if (protection := file_protection.protection) is not None:
+        protection.keeps_changes = not options["private_files"]
     spec = make_spec(options)
     # The JSON of a failure has these fields, too.
     invocation.known_fields = {"spec": spec, "seed": spec.seed, "nranks": spec.nranks}

@@ -13,10 +13,10 @@ from emucoll.harness.formatting import (
 )
 from emucoll.harness.report.model import Notes, Statement, Table
 from emucoll.harness.results.environment import Environment
+from emucoll.harness.results.files import REAL_FILES_CHANGED
 from emucoll.harness.results.library import Library
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import Document
-from emucoll.harness.results.script import CHECKPOINT_CHANGED
 from emucoll.harness.results.storage import latest_directory
 from emucoll.harness.results.work import Work
 
@@ -33,8 +33,8 @@ def warning_notes(result: Document) -> Notes:
 
 
 def urgent_statements(result: Document) -> list[Statement]:
-    """Return what has to come before any verdict: that a real job's checkpoint has changed."""
-    texts = [text for code, text in warning_notes(result).entries if code == CHECKPOINT_CHANGED]
+    """Return what has to come before any verdict: that real files have changed."""
+    texts = [text for code, text in warning_notes(result).entries if code == REAL_FILES_CHANGED]
     return [Statement("CHANGED", text, is_failure=True, has_path=True) for text in texts]
 
 

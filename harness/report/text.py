@@ -18,12 +18,12 @@ from emucoll.harness.report.model import (
     labelled,
 )
 from emucoll.harness.report.terminal import WIDTH, render_text, table_lines, text_lines
-from emucoll.harness.results.script import CHECKPOINT_CHANGED, REAL_FILES_CHANGED
+from emucoll.harness.results.files import REAL_FILES_CHANGED
 
 MIN_LABEL_COLUMNS = 9
 _MAX_LABEL_COLUMNS = 16
 """A longer label, such as `PASSED up to 4,096 ranks`, does not widen the column of the others."""
-_WARNINGS_WITH_PATHS = ("unread", "empty", REAL_FILES_CHANGED)
+_WARNINGS_WITH_PATHS = ("unread", "empty")
 
 
 def render_summary(report: Report) -> Reflowable:
@@ -40,7 +40,7 @@ def verdict_with_warnings(report: Report) -> list[Statement]:
     """Return the verdict as a terminal and a page show it: with all warnings that limit it."""
     notes, warnings = [], []
     for code, text in warning_notes(report.result).entries:
-        if code in report.routine_warnings or code == CHECKPOINT_CHANGED:
+        if code in report.routine_warnings or code == REAL_FILES_CHANGED:
             continue
         if code in report.mild_warnings:
             notes.append(text)

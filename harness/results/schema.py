@@ -11,6 +11,7 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 
 from emucoll.harness.results.environment import Environment
+from emucoll.harness.results.files import FileChanges
 from emucoll.harness.results.library import Library
 from emucoll.harness.results.program import ProgramCall, ProgramResult
 from emucoll.harness.results.recovery import Recovery
@@ -505,6 +506,10 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     """What the crashes and pauses of `--inject` did to your program, also if it failed."""
     script: ScriptResult | None = None
     """With `--script`, what your script did, also if it failed."""
+    file_changes: FileChanges | None = None
+    """What your program, formation or AllGather has changed in files, if `run` has kept any
+    changes. A script has this under `script`.
+    """
     fails: list[JobFailure] = []
     """For a script, the timeouts and the limits of the cluster that the job would exceed."""
 
@@ -516,6 +521,9 @@ class RunFailed(Exception):
         """`result` is the failed run, whose `error` has the reason."""
         super().__init__("a run failed")
         self.result = result
+
+    def __reduce__(self) -> tuple[type["RunFailed"], tuple[RunResult]]:
+        return RunFailed, (self.result,)
 
 
 class Limit(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,25 +1,16 @@
 """What a user's torchrun script (`--script`) has done on its real ranks."""
 
-import shlex
 from typing import Literal, TypeAlias
 
 import msgspec
 
-from emucoll.harness.formatting import name_some
+from emucoll.harness.results.files import FileChanges
 
 Answer: TypeAlias = Literal["exact", "fitted", "guessed"]
 SCRIPT_CPU, CONNECT, GROUPS = "script", "store.connect", "groups"
 COLLECTIVES, STORE_REQUESTS = "collectives", "store.requests"
 PAUSES, TURNS, STORAGE = "pauses", "turns", "storage"
 """The phases of a script. Its CPU time and its pauses are measured, and the rest is simulated."""
-CHECKPOINT_CHANGED = "checkpoint-changed"
-"""The code of the warning that a real checkpoint has changed, with which a verdict begins."""
-FILES_CHANGED = "files-changed"
-"""The code of the warning that says what `FileChanges` does, for a command that has none."""
-REAL_FILES_CHANGED, NOT_CONFINED = "real-files-changed", "not-confined"
-"""The codes of the warnings that other real files have changed, and that native code can do so."""
-READ_ONLY = "read-only"
-"""The code of the warning that native code cannot write in a folder of the job."""
 
 
 class ScriptLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -243,56 +234,6 @@ class RealRank(msgspec.Struct, frozen=True, kw_only=True):
     """The `file:line` at which `--until` stopped the rank. It is None if the script ended."""
 
 
-class FileChanges(msgspec.Struct, frozen=True, kw_only=True):
-    """What the script has done to the files that were there before it ran."""
-
-    kept_apart: str | None = None
-    """The folder with the changes that this run and earlier ones have not applied to your files.
-    Later runs in the same working folder see them, until you remove that folder.
-    """
-    overwritten: list[str] = []
-    """The earlier files that the script has overwritten, whether or not that was applied."""
-    removed: list[str] = []
-    """The earlier files that it has removed or renamed."""
-    not_applied: list[str] = []
-    """The files and folders whose changes this run has kept apart, including new ones."""
-    emulated_checkpoints: list[str] = []
-    """The checkpoints that the script has saved where no real one is. They are among your files."""
-    appended: list[str] = []
-    """Your tables and text files that were taken for logs, and now have the script's new lines."""
-    changed_for_real: list[str] = []
-    """The real files that unconfined native code or another program has changed during the run."""
-
-
-def describe_file_changes(changes: FileChanges, is_kept: bool = True) -> list[str]:
-    """Return sentences about them. Unless `is_kept`, what was not applied has been discarded."""
-    actions = {"overwrote": changes.overwritten, "removed": changes.removed}
-    texts = [f"The script {verb} {name_some(paths)}." for verb, paths in actions.items() if paths]
-    if changes.not_applied:
-        paths = name_some(changes.not_applied)
-        subject = f"the script's changes to {paths}"
-        what = f"kept {subject} apart" if is_kept else f"discarded {subject}"
-        if not changes.changed_for_real:
-            what += ", so a real job finds these paths as they were"
-        texts.append(f"emucoll {what}.")
-    elif texts:
-        texts.append("Emulated runs had written these files.")
-    if changes.appended:
-        paths = name_some(changes.appended)
-        texts.append(f"emucoll took {paths} for logs, so the script's lines were really appended.")
-    if changes.emulated_checkpoints:
-        paths = name_some(changes.emulated_checkpoints, most=3)
-        texts.append(
-            f"The script saved {paths} with emulated weights. Remove that before a real job runs."
-        )
-    if changes.kept_apart is not None:
-        texts.append(
-            "Emulated runs in this folder start from the changes that were kept apart. To discard "
-            f"them, run `rm -r {shlex.quote(changes.kept_apart)}`."
-        )
-    return texts
-
-
 class ScriptResult(msgspec.Struct, frozen=True, kw_only=True):
     """What your script did. Ranks that did not run are assumed to behave like the real ones."""
 
@@ -339,7 +280,7 @@ class ScriptResult(msgspec.Struct, frozen=True, kw_only=True):
     files: list[str] = []
     """The script and the modules that real ranks have imported, apart from installed packages."""
     file_changes: FileChanges | None = None
-    """It is None for one of several runs of a command."""
+    """It is None for the runs of other commands than `run`."""
     unseen_branches: list[str] = []
     """A sentence for each condition of your code that depends on the rank, and that only a rank
     which did not run may take the other way.

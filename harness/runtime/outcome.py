@@ -2,7 +2,10 @@
 
 from dataclasses import dataclass, field
 
+from emucoll.harness.results.files import FileChanges
 from emucoll.harness.results.recovery import Recovery
+from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.runtime.layer.view import Confinement
 from emucoll.harness.runtime.rpc.messages import (
     Finished,
     Progress,
@@ -34,6 +37,20 @@ class BringUp:
 
 
 @dataclass(slots=True)
+class FilesOfRun:
+    """What has happened to the private layer of files in which the user's code has run."""
+
+    confinement: Confinement = field(default_factory=Confinement)
+    changes: FileChanges | None = None
+    """It is None unless changes are kept."""
+    warnings: list[RunWarning] = field(default_factory=list)
+    full_disk: str | None = None
+    """A sentence, if the layer has no room left."""
+    read_only: str | None = None
+    """A sentence, if the code has started a program that could not write in the working folder."""
+
+
+@dataclass(slots=True)
 class Outcome:
     """The results of a run, as its processes reported them. With restarts, they are those of the
     last bring-up.
@@ -62,6 +79,7 @@ class Outcome:
     """What crashes and pauses have done to a program."""
     shared_globals: list[str] = field(default_factory=list)
     """The globals that the ranks of a program have shared and changed, if the run has failed."""
+    files: FilesOfRun = field(default_factory=FilesOfRun)
     held_up: RootStall | None = None
     """What keeps emucoll's own root from serving its ranks. Asked for when a run hangs."""
     progress: dict[str, Progress] = field(default_factory=dict)

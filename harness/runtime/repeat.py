@@ -41,7 +41,7 @@ def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> 
     if repeat + warmup == 1:
         return run(spec, progress)
     # An earlier result in the folder has to outlast all of the runs, not only the first.
-    with lock_directory(spec.out, for_several_runs=True), private_files():
+    with lock_directory(spec.out, for_several_runs=True), private_files(keeps=True):
         return _run_all(spec, repeat, warmup, progress)
 
 

@@ -22,6 +22,7 @@ from emucoll.harness.runtime.failure.error_context import (
     describe_progress,
     worker_index,
 )
+from emucoll.harness.runtime.failure.files import error_of_layer
 from emucoll.harness.runtime.failure.injected_faults import (
     REMOVE_FAULTS,
     affected_ranks,
@@ -105,6 +106,8 @@ _FAILURE_KINDS = {
 def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
     """Return the error of a failed run, and its exit code."""
     error, exit_code = _explain_failure(spec, outcome)
+    if (limit := error_of_layer(error, outcome.files)) is not None:
+        return limit, UNDECIDED
     if outcome.recovery is not None:
         error, exit_code = blame_faults(error, exit_code, outcome.recovery)
     if spec.inject:  # the fault is a likelier cause

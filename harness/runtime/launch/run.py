@@ -17,6 +17,7 @@ from emucoll.code_cache import WARNING_CODE
 from emucoll.errors import ErrorCode, HarnessError, PreflightRefused, UsageError
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.report.terminal import render_note
+from emucoll.harness.results.files import FILES_NOT_SHARED
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import FullQueue, Host, RunError, RunResult, RunWarning
 from emucoll.harness.runtime.failure.accept_queues import add_full_queues, find_full_queue
@@ -24,6 +25,7 @@ from emucoll.harness.runtime.launch import clocks, probe
 from emucoll.harness.runtime.launch.hosts import RemoteSite
 from emucoll.harness.runtime.launch.placement import Distribution, distribute
 from emucoll.harness.runtime.launch.report import distribution_table
+from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.event_loop import raise_descriptor_limit
 from emucoll.harness.runtime.processes.signals import record_signals
@@ -43,6 +45,11 @@ from emucoll.loading import own_search_path
 
 MAX_PORT_WAIT_S, PROBE_PAUSE_S = 65.0, 5.0
 """The seconds that a run waits for the ports of the run before it, and between two probes."""
+_NOT_SHARED = (
+    "The private layer of files cannot span hosts. Each worker has one of its own, which is then "
+    "discarded, so ranks do not see the files that those of other workers write. To share a folder "
+    f"for real, name it in {DIRECT_VARIABLE} on all hosts."
+)
 _T = TypeVar("_T")
 
 
@@ -54,6 +61,9 @@ def run(spec: Spec, progress: Progress) -> RunResult:
     validate_run(resolved)
     with lock_directory(spec.out):
         tcp_run = TcpRun(resolved, progress)
+        if resolved.workload.user_modules:
+            remark(_NOT_SHARED, FILES_NOT_SHARED, is_urgent=True)
+            tcp_run.warnings.append(RunWarning(code=FILES_NOT_SHARED, text=_NOT_SHARED))
         tcp_run.time_local_work_if_costly()
         multi_host = _MultiHostRun(resolved, tcp_run, progress)
         with_hosts(spec, multi_host.run)

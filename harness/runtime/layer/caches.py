@@ -8,7 +8,7 @@ import re
 import sys
 from traceback import walk_stack
 
-from emucoll.harness.runtime.layer.checkpoints import stamp_of
+from emucoll.harness.runtime.layer.real_files import stamp_of
 from emucoll.source_files import is_own_file
 
 _LIBRARIES = re.compile(

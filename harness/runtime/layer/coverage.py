@@ -13,7 +13,7 @@ from itertools import islice
 from pathlib import Path
 
 from emucoll.harness.results.state import STATE_VARIABLE
-from emucoll.harness.runtime.layer.checkpoints import MAX_ENTRIES, MAX_ENTRIES_OF_FOLDER, entries_of
+from emucoll.harness.runtime.layer.landlock import has_landlock
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.mounts import is_within, is_within_any
 from emucoll.harness.runtime.layer.overlay import try_overlays
@@ -23,6 +23,7 @@ from emucoll.harness.runtime.layer.places import (
     scratch_folders,
     with_parents,
 )
+from emucoll.harness.runtime.layer.real_files import MAX_ENTRIES, MAX_ENTRIES_OF_FOLDER, entries_of
 from emucoll.harness.runtime.layer.view import Confinement, is_foreign
 
 CONFINE_VARIABLE = "EMUCOLL_CONFINE"
@@ -38,18 +39,18 @@ _NEVER = re.compile(r"/$|/(proc|sys)(/|$)|/dev(?!/shm/)(/|$)|/run(?!/media/)(/|$
 _SYSTEM = re.compile(rf"{_NEVER.pattern}|/(boot|etc|usr|s?bin|lib|lib64)(/|$)")
 _NOT_SURVEYED = ("site-packages", "node_modules", "__pycache__", ".git")
 _NO_NAMESPACE = (
-    "this system does not allow a mount namespace ({}). To confine it, allow user namespaces, or "
-    "give root in a container the capability SYS_ADMIN"
+    "this system does not allow a mount namespace ({}). Allow user namespaces, or give root in a "
+    "container the capability SYS_ADMIN"
 )
-_OLD_KERNEL = "this kernel lacks what that needs ({}). To confine it, use Linux 5.12 or newer"
+_OLD_KERNEL = "this kernel lacks what a mount namespace needs ({}). Use Linux 5.12 or newer"
 _BAD_STATE = (
     "the state directory cannot hold an overlay ({}). "
     f"Set {STATE_VARIABLE} to a folder on a local file system such as ext4 or XFS"
 )
-_LEFT_OUT = "it has no overlay. To get one, name the folder in the script or in an argument"
+_LEFT_OUT = "it has no overlay. To get one, name the folder in the code or in an argument"
 
 
-class NotConfined(Exception):
+class _NoNamespace(Exception):
     """There can be no namespace. The message gives the cause."""
 
 
@@ -59,20 +60,36 @@ def without_system_paths(paths: Iterable[str]) -> list[str]:
 
 
 def plan_confinement(
-    paths: Sequence[str], bypasses: Sequence[str], trials: str, is_sparing: bool
+    paths: Sequence[str], bypasses: Sequence[str], trials: str, obstacle: str | None
 ) -> Confinement:
-    """Return what can be mounted for a job that may use these paths, and unless `is_sparing` any
-    other. `trials` is an empty folder in the state folder. Raises NotConfined.
+    """Return the best confinement for a job that may use these paths: a namespace, Landlock or
+    none. `trials` is an empty folder in the state folder. The caller may know an `obstacle` to a
+    namespace.
     """
+    unconfined = Confinement(bypasses=tuple(bypasses), caches=tuple(cache_folders()))
     if os.environ.get(CONFINE_VARIABLE, "").strip().lower() in ("off", "0", "no", "false"):
-        raise NotConfined(f"{CONFINE_VARIABLE} is off. To confine it, unset that variable")
+        return unconfined._replace(obstacle=f"{CONFINE_VARIABLE} is off. Unset that variable")
+    if obstacle is None:
+        try:
+            return _plan_namespace(paths, bypasses, trials)
+        except _NoNamespace as cause:
+            obstacle = str(cause)
+    if not has_landlock():
+        return unconfined._replace(obstacle=f"Landlock is not available, and {obstacle}")
+    # Landlock cannot tell new files from earlier ones, so these folders are writable as a whole.
+    devices = (entry.path for entry in entries_of("/dev") if not entry.is_symlink())
+    exempt = [path for path in (*unconfined.caches, *devices) if not is_within(os.getcwd(), path)]
+    return unconfined._replace(writable=(*bypasses, *exempt, "/proc"), obstacle=obstacle)
+
+
+def _plan_namespace(paths: Sequence[str], bypasses: Sequence[str], trials: str) -> Confinement:
+    """Return what can be mounted. Raises _NoNamespace."""
     named = [folder for folder in map(nearest_folder, paths) if not _NEVER.match(folder)]
     scratch, caches = scratch_folders(), cache_folders()
     tops = [os.getcwd(), *(path for path in without_system_paths(named) if path not in scratch)]
     linked, foreign = _survey(tops, bypasses)
     # Libraries fill caches in the home directory, and Python writes bytecode beside its modules.
-    modules = () if is_sparing else sys.path
-    usual = map(nearest_folder, [os.path.expanduser("~"), *scratch, *caches, *modules])
+    usual = map(nearest_folder, [os.path.expanduser("~"), *scratch, *caches, *sys.path])
     on_the_way = with_parents([*tops, *named, *linked, *foreign, *usual])
 
     # Only root may cover a folder that has mounts below it, and not in every container. If the
@@ -80,7 +97,7 @@ def plan_confinement(
     attempts = (False, True) if os.geteuid() == 0 else (True,)
     for may_divide in attempts:
         tree = _MountTree(on_the_way, may_divide)
-        plan = tree.choose_overlays({*tops, *linked}, bypasses, is_sparing)
+        plan = tree.choose_overlays({*tops, *linked}, bypasses)
         undivided = [folder for folder in plan.folders if folder in tree.inner_mount]
         if file_system := _FAILING.get(tree.kind_of(trials)):
             reason = _BAD_STATE.format(f"it is on {file_system}")
@@ -104,7 +121,7 @@ def plan_confinement(
 
 
 def _try(trial: Layer, plan: Confinement) -> Confinement:
-    """Return the part of a plan that the kernel allows. Raises NotConfined."""
+    """Return the part of a plan that the kernel allows. Raises _NoNamespace."""
     trial.create()
     try:
         os.setxattr(trial.folder, "user.emucoll", b"")  # an overlay needs such attributes
@@ -116,7 +133,7 @@ def _try(trial: Layer, plan: Confinement) -> Confinement:
         text = _OLD_KERNEL if error.errno == errno.ENOSYS else _NO_NAMESPACE
         # This is how the kernel says that the limit of namespaces is 0.
         cause = "its limit is reached" if error.errno == errno.ENOSPC else error.strerror
-        raise NotConfined(text.format(cause)) from None
+        raise _NoNamespace(text.format(cause)) from None
 
 
 class _MountTree:
@@ -145,9 +162,7 @@ class _MountTree:
         """Return whether a folder is on a file system that answers at once."""
         return self.kind_of(folder) in _LOCAL
 
-    def choose_overlays(
-        self, used: set[str], bypasses: Sequence[str], is_sparing: bool
-    ) -> Confinement:
+    def choose_overlays(self, used: set[str], bypasses: Sequence[str]) -> Confinement:
         """Return the folders that should get an overlay, and why each other one is read-only."""
         reasons = {path: why for path, why in self.parts() if not is_within_any(path, bypasses)}
         possible = [path for path, why in reasons.items() if why == _LEFT_OUT]
@@ -155,8 +170,7 @@ class _MountTree:
         # The number of overlays is limited, so those that the job most likely needs come first.
         wanted = [path for path in possible if path in self._on_the_way]
         wanted += [path for path in possible if is_within_any(path, used)]
-        if not is_sparing:
-            wanted += [path for path in possible if self.is_local(path) and not _SYSTEM.match(path)]
+        wanted += [path for path in possible if self.is_local(path) and not _SYSTEM.match(path)]
         usable = (path for path in dict.fromkeys(wanted) if os.access(f"{path}/.", os.X_OK))
         folders = tuple(sorted(islice(usable, _MAX_FOLDERS)))
         read_only = tuple((path, why) for path, why in reasons.items() if path not in folders)

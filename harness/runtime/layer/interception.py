@@ -126,8 +126,8 @@ def _path_of(path: Any, folder: int | None = None) -> str:
 class Calls:
     """The replacements of the functions of `os` with the same names."""
 
-    def __init__(self, layer: Layer, is_ordinary: Callable[[str], bool] = lambda _: False) -> None:
-        self._layer, self._is_ordinary = layer, is_ordinary
+    def __init__(self, layer: Layer) -> None:
+        self._layer = layer
 
     def inspect(self, name: str, path: Any, *rest: Any, **options: Any) -> Any:
         """Call one of `_READERS`."""
@@ -205,12 +205,7 @@ class Calls:
             file.truncate(length)
 
     def mkdir(self, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
-        text = _path_of(path, dir_fd)
-        self._layer.mkdir(text, mode)
-        new = self._layer.now.find(text)
-        is_hidden = REAL not in new.trees and not self._layer.now.is_mounted(new.path)
-        if is_hidden and self._is_ordinary(new.path):
-            self._layer.add_stand_in(new.path)
+        self._layer.mkdir(_path_of(path, dir_fd), mode)
 
     def remove(self, path: Any, *, dir_fd: int | None = None) -> None:
         self._layer.remove(_path_of(path, dir_fd))
@@ -267,7 +262,6 @@ class Calls:
                 entry = self._layer.view.find(os.path.join(folder, text))
                 if self._layer.view.is_mounted(entry.path):
                     return word
-                self._layer.exposed.note_use(entry)
                 if "/" in text:
                     self._layer.note_look("given", entry.path)
                 if not entry.location and "/" in text:
@@ -438,15 +432,12 @@ def hidden_references() -> Iterator[tuple[object, str, object]]:
         yield openers, "_loaded", False  # undoing this also undoes what it loads meanwhile
 
 
-def install(
-    layer: Layer, is_ordinary: Callable[[str], bool] = lambda _: False, mark: str = ""
-) -> None:
-    """Send all later calls through the layer. A new folder gets an empty real one, into which
-    native code can write, if `is_ordinary` says that no checkpoint is near it. `tempfile` puts
-    `mark` into its names, so that they can be among the layer's direct paths.
+def install(layer: Layer, mark: str = "") -> None:
+    """Send all later calls through the layer. `tempfile` puts `mark` into its names, so that they
+    can be among the layer's direct paths.
     """
     tempfile.gettempdir()  # its test of the folder must be a real one
-    calls = Calls(layer, is_ordinary)
+    calls = Calls(layer)
     replace(os, functions_of_os(calls))
     _replace_open(_with_given_names(functools.partial(calls.open, mode=0o666), 1))
     for owner, name, value in hidden_references():

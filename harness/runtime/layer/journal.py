@@ -5,9 +5,7 @@ from contextlib import suppress
 from io import FileIO
 from typing import Literal, NamedTuple
 
-Kind = Literal[
-    "change", "append", "stand-in", "read", "miss", "list", "outdated", "reopen", "exposed", "given"
-]
+Kind = Literal["change", "append", "read", "miss", "list", "outdated", "reopen", "given", "started"]
 
 
 class Record(NamedTuple):
@@ -17,9 +15,7 @@ class Record(NamedTuple):
     path: str
     clock: int = 0
     size: int = 0
-    """That of the file before it was appended to, or when it was read. For an outdated real file,
-    it is the number of its watch, and for an exposed folder that of its entries.
-    """
+    """That of the file when it was read. For an outdated real file, the number of its watch."""
     mtime_ns: int = 0
     """That of a file when it was read."""
     version: str | None = None

@@ -18,7 +18,6 @@ from fcntl import LOCK_EX, lockf  # bound before the ranks of a program get thei
 from io import FileIO
 
 from emucoll.harness.runtime.layer.caches import is_bookkeeping
-from emucoll.harness.runtime.layer.checkpoints import stamp_of
 from emucoll.harness.runtime.layer.copying import (
     MAX_COPIED_BYTES,
     copy_start,
@@ -31,13 +30,13 @@ from emucoll.harness.runtime.layer.exposed import ExposedFiles
 from emucoll.harness.runtime.layer.journal import Journal, Kind, Record
 from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, call_libc, is_within
 from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX, without_numbers
+from emucoll.harness.runtime.layer.real_files import stamp_of
 from emucoll.harness.runtime.layer.view import (
     GONE,
     MOVED_FROM,
     OPAQUE_ATTRIBUTE,
     REAL,
     REMOVED,
-    STAND_IN_MODE,
     TREE_NAME,
     Confinement,
     Entry,
@@ -202,8 +201,6 @@ class Layer:
         self._looks.add(key)
         with suppress(OSError):
             entry = self.view.find(path)
-            if kind == "list":
-                self.exposed.note_use(entry)
             is_own = self.tree in entry.trees
             if is_own and kind == "list":  # a script makes its folder before it searches in it
                 is_own = bool(posix.listdir(self.tree + entry.path))
@@ -271,7 +268,7 @@ class Layer:
             raise TooLarge(entry.path)
         self.require_writable(entry if entry.location else self._parent(entry))
         if appends:
-            self.journal.note(Record("append", entry.path, self.clock, size))
+            self.journal.note(Record("append", entry.path, self.clock))
             self.exposed.note_outdated(entry)
         else:
             self._note_change(entry)
@@ -303,8 +300,7 @@ class Layer:
             size = posix.lstat(entry.location).st_size
             if not stat.S_ISREG(entry.mode) or size > MAX_COPIED_BYTES:
                 return None
-            # A script may touch its log before it appends to it.
-            self.journal.note(Record("append", entry.path, self.clock, size))
+            self.journal.note(Record("append", entry.path, self.clock))
             self.exposed.note_reopening(entry)
             copy_start(entry.location, new := self.scratch(entry.path), size)
             self.put(new, entry.path)
@@ -324,12 +320,6 @@ class Layer:
                 return
             self._note_change(entry)
             self._put_folder(entry.path, mode)
-
-    def add_stand_in(self, path: str) -> None:
-        """Make an empty real folder for a new folder of the layer, which other layers ignore."""
-        with suppress(OSError), self.locked():
-            posix.mkdir(path, STAND_IN_MODE)
-            self.journal.note(Record("stand-in", path))
 
     def symlink(self, target: str, path: str) -> None:
         """Make a link."""
@@ -505,7 +495,8 @@ class Layer:
             call_libc("access", os.fsencode(self.reach(entry)), os.W_OK)
         except OSError as failure:
             # The kernel tests the modes first, so only the namespace may be in the way.
-            if failure.errno != errno.EROFS or self.confinement.why_read_only(entry.path) == "":
+            is_guarded = self.confinement.has_namespace and failure.errno == errno.EROFS
+            if not is_guarded or self.confinement.why_read_only(entry.path) == "":
                 raise
 
     def _require_new(self, entry: Entry) -> None:
@@ -596,9 +587,13 @@ class Layer:
                     raise
                 copy_whole(entry.location, new)
             self.put(new, path)
+        elif not self.confinement.guards_files and stat.S_ISREG(entry.mode):
+            # The old name is free now, so native code may overwrite what would be the only copy.
+            self.exposed.note_reopening(entry._replace(path=path))
+            copy_whole(entry.location, new := self.scratch(path))
+            self.put(new, path)
         else:
             # A hard link would let a later write reach the real file.
-            self.exposed.save_original(entry.location, self.scratch())
             marker = REAL_MOUNT if self.now.is_mounted(path) else MOVED_FROM
             self._put_link(marker + entry.location.removeprefix(REAL_MOUNT), path)
 

@@ -1,4 +1,4 @@
-"""Recognizes the errors that native code may get in the namespace, but not from a real folder."""
+"""Recognizes the errors that code may get in a layer, but not from a real folder."""
 
 import errno
 import os
@@ -10,10 +10,13 @@ from emucoll.harness.results.state import STATE_VARIABLE
 from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE, nearest_folder
 from emucoll.harness.runtime.layer.view import Confinement
 
-OVERLAY_ADVICE = f"To let native code change a folder directly, name it in {DIRECT_VARIABLE}."
+OVERLAY_ADVICE = f"To let your code change a folder directly, name it in {DIRECT_VARIABLE}."
 _FULL = f"It writes into the state directory, whose disk is full. {STATE_VARIABLE} moves that."
 _READ_ONLY, _FOREIGN = os.strerror(errno.EROFS), os.strerror(errno.EOVERFLOW)
+_DENIED = os.strerror(errno.EACCES)
+"""This is how Landlock refuses a write."""
 _LIMITS = {
+    _DENIED: "",
     _READ_ONLY: "It shows a large renamed file only for reading.",
     _FOREIGN: "It cannot change a file of another owner or group, nor anything below such a "
     "folder unless the script or an argument names the place.",
@@ -23,6 +26,7 @@ _LIMITS = {
     "hardlink different from source": "git cannot link files in it, so clone with --no-hardlinks.",
     os.strerror(errno.ENOSPC): _FULL,
     os.strerror(errno.EDQUOT): _FULL,
+    "emucoll does not copy": "It takes no copy of a large file.",
 }
 _ERROR_BY_SPELLING = {
     # Go has the words of glibc in lower case. Rust, Node.js and musl also have words of their own.
@@ -54,10 +58,16 @@ def explain_limit(lines: Iterable[str], confinement: Confinement, has_failed: bo
     """
     for line in lines:
         error = _ERROR_BY_SPELLING[_ANY_LIMIT.findall(line.lower())[0]]
-        possible_cause = f'The error "{error}" may come from the overlay that guards your files.'
+        possible_cause = f'The error "{error}" may come from the layer that guards your files.'
+        # A message may begin with its program's path, and names a source before its target.
+        paths = _PATH.findall(re.sub(r"^\S+: ", "", line)) or ["."]
+        if error == _DENIED:
+            if confinement.writable and (sentence := explain_read_only(paths[-1:], confinement)):
+                return f"A write was refused. {sentence}"
+            continue
         if error in (_READ_ONLY, _FOREIGN):
-            # A message may begin with its program's path, and names a source before its target.
-            paths = _PATH.findall(re.sub(r"^\S+: ", "", line)) or ["."]
+            if not confinement.has_namespace:
+                continue
             if error == _READ_ONLY and confinement.why_read_only(os.path.realpath(paths[-1])) == "":
                 continue  # a real job cannot write there either
             if sentence := explain_read_only(paths[::-1], confinement):
@@ -70,7 +80,7 @@ def explain_limit(lines: Iterable[str], confinement: Confinement, has_failed: bo
 
 
 def explain_read_only(paths: Iterable[str], confinement: Confinement) -> str | None:
-    """Return a sentence about the first path where only the namespace prevents writing."""
+    """Return a sentence about the first path where only the confinement prevents writing."""
     for path in paths:
         folder, reason = nearest_folder(path), confinement.why_read_only(os.path.realpath(path))
         if reason and os.access(folder, os.W_OK):
@@ -83,5 +93,5 @@ def find_full_disk(layer_folder: str) -> str | None:
     with suppress(OSError):
         disk = os.statvfs(layer_folder)
         if disk.f_bavail * disk.f_frsize < _FULL_BYTES:
-            return f"The failure may come from the overlay that guards your files. {_FULL}"
+            return f"Your code's changes to files did not fit into their private layer. {_FULL}"
     return None

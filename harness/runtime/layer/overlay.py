@@ -12,25 +12,18 @@ import stat
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from itertools import takewhile
 
 from emucoll import code_cache
 from emucoll.harness.results.state import STATE_VARIABLE
 from emucoll.harness.runtime.layer import mounts
+from emucoll.harness.runtime.layer.changes import find_changes
 from emucoll.harness.runtime.layer.copying import make_folders, remove_tree
-from emucoll.harness.runtime.layer.journal import Record
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, Namespace, Overlay, is_within_any
-from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX, has_log_name
+from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX
 from emucoll.harness.runtime.layer.opens import READ, triggered_watches, watch_opens, watching_opens
-from emucoll.harness.runtime.layer.outputs import (
-    Change,
-    apply_to_real_files,
-    find_changes,
-    has_grown,
-)
 from emucoll.harness.runtime.layer.places import (
     nearest_folder,
     open_sockets,
@@ -77,40 +70,75 @@ def confining(
     """
     if not plan.has_namespace:
         layer.confine(plan._replace(opens=opens))
-        yield None
+        with _existing([path for path in plan.writable if path in plan.caches], plan.bypasses):
+            yield None
         return
     mounted, namespace = _mount_in_helper(layer, plan)
+    with _using(layer, mounted._replace(opens=opens), namespace, plan):
+        yield namespace
+
+
+@contextmanager
+def _existing(caches: Sequence[str], bypasses: Sequence[str]) -> Iterator[None]:
+    """Make these folders for the time of a block, since Landlock can allow only what exists."""
+    missing = sorted(
+        path for path in with_parents([*caches, *bypasses]) if not os.path.exists(path)
+    )
+    for folder in missing:
+        with suppress(OSError):
+            os.mkdir(folder)
+    try:
+        yield
+    finally:
+        for folder in reversed(missing):
+            with suppress(OSError):  # one that has been filled stays
+                os.rmdir(folder)
+
+
+@contextmanager
+def mounting_in_this_process(layer: Layer, plan: Confinement) -> Iterator[Namespace]:
+    """Do as `confining` does without the time that a helper takes to start, after
+    `gain_right_to_mount`. The calling thread can join the namespace and leave it again.
+    """
+    working_folder = os.getcwd()
+    with closing(Namespace.of("thread-self")) as outside:
+        try:
+            errors = mounts.mount_all(_prepare(layer, plan), *_real_paths(plan))
+            namespace = Namespace.of("thread-self")
+        finally:
+            outside.join(working_folder)
+    mounted = plan.without_overlays(_explain_refusals(errors))
+    with _using(layer, mounted, namespace, plan):
+        yield namespace
+
+
+@contextmanager
+def _using(
+    layer: Layer, mounted: Confinement, namespace: Namespace, plan: Confinement
+) -> Iterator[None]:
     try:
         with closing(namespace):
-            layer.confine(mounted._replace(root=f"/proc/self/fd/{namespace.root}", opens=opens))
-            yield namespace
+            layer.confine(mounted._replace(root=f"/proc/self/fd/{namespace.root}"))
+            yield
     finally:
         layer.confine(plan.without_namespace())
         settle(layer, plan)
 
 
-@contextmanager
-def confining_this_thread(layer: Layer, plan: Confinement) -> Iterator[None]:
-    """Run the block in a namespace, after `gain_right_to_mount`. Raises OSError."""
-    working_folder = os.getcwd()
-    with closing(Namespace.of("thread-self")) as outside:
-        try:
-            errors = mounts.mount_all(_prepare(layer, plan), *_real_paths(plan))
-            layer.confine(plan.without_overlays(_explain_refusals(errors)))
-            yield
-        finally:
-            outside.join(working_folder)
-            layer.confine(plan.without_namespace())
-    settle(layer, plan)
+def prepare_native_code(confinement: Confinement, folder: str) -> dict[str, str]:
+    """Return the variables that confined programs need. `folder` is a private one."""
+    if confinement.has_namespace:  # git would stop at the top of an overlay
+        return {"GIT_DISCOVERY_ACROSS_FILESYSTEM": "1"}
+    if not confinement.writable:
+        return {}
+    os.makedirs(f"{folder}/tmp", exist_ok=True)
+    return {"TMPDIR": f"{folder}/tmp"}
 
 
 def protect_from_kept_changes(layer: Layer) -> None:
     """Treat the changes in the layer below like the run's own, where there is no overlay."""
     if not os.path.isdir(layer.before.trees[0]):
         return
-    for file in _files_below(layer):
-        if file.is_elsewhere and os.path.exists(file.location):
-            layer.exposed.save_original(file.location, layer.scratch())
     kept = Layer(os.path.dirname(layer.before.trees[0]))
     for change in find_changes(kept):
         for file in kept.before.files(change.before):
@@ -259,14 +287,14 @@ def settle(layer: Layer, plan: Confinement) -> None:
     with suppress(OSError):  # the layer was removed, which its command reports
         noted = {record.path for record in layer.journal.records() if record.kind == "change"}
         for name in os.listdir(layer.tree):
-            _settle_path(layer, f"/{name}", noted)
+            _settle_path(layer, f"/{name}")
         # An unused upper folder would bring back a real one that another program has removed.
         for folder in sorted(with_parents(plan.folders + plan.foreign) - noted - {"/"})[::-1]:
             with suppress(OSError):
                 os.rmdir(layer.tree + folder)
 
 
-def _settle_path(layer: Layer, path: str, noted: set[str]) -> None:
+def _settle_path(layer: Layer, path: str) -> None:
     location = layer.tree + path
     status = os.lstat(location)
     if stat.S_ISDIR(status.st_mode):
@@ -280,7 +308,7 @@ def _settle_path(layer: Layer, path: str, noted: set[str]) -> None:
     elif stat.S_ISDIR(status.st_mode):
         for name in os.listdir(location):
             with suppress(OSError):  # on a full disk, the other paths still have to be settled
-                _settle_path(layer, f"{path}/{name}", noted)
+                _settle_path(layer, f"{path}/{name}")
         if opacity == OPAQUE:
             layer.cover(location, layer.before.at(path))
         _remove_kernels_attributes(location)
@@ -290,8 +318,6 @@ def _settle_path(layer: Layer, path: str, noted: set[str]) -> None:
             os.symlink(MOVED_FROM + content, location)
     elif stat.S_ISREG(status.st_mode):
         _remove_kernels_attributes(location)
-        if path not in noted:
-            _note_native_append(layer, path)
     else:  # a socket or a pipe, whose process has ended
         os.unlink(location)
 
@@ -301,23 +327,6 @@ def _remove_kernels_attributes(location: str) -> None:
         for name in os.listxattr(location):
             if name.startswith("user.overlay."):
                 os.removexattr(location, name)
-
-
-def _note_native_append(layer: Layer, path: str) -> None:
-    before, began_at = layer.before.at(path), os.path.getmtime(layer.tree)
-    with suppress(OSError):  # it is new, or unreadable
-        size = os.path.getsize(before.location)
-        if has_log_name(path) and os.path.getmtime(before.location) > began_at:
-            size = _length_of_common_lines(before.location, layer.tree + path)
-        if has_grown(before, layer.now.at(path), size):
-            layer.journal.note(Record("append", path, size=size))
-
-
-def _length_of_common_lines(first: str, second: str) -> int:
-    """A real job has added to its log, so its size no longer says how much the overlay copied."""
-    with open(first, "rb") as one, open(second, "rb") as other:
-        common = takewhile(lambda lines: lines[0] == lines[1], zip(one, other, strict=False))
-        return sum(len(line) for line, _ in common)
 
 
 def _release(layer: Layer, path: str) -> None:
@@ -330,9 +339,20 @@ def _release(layer: Layer, path: str) -> None:
                 if name.endswith(".pyc") and os.path.isfile(f"{location}/{name}"):
                     unfinished = shutil.copy(f"{location}/{name}", f"{path}/{name}.{os.getpid()}")
                     os.replace(unfinished, f"{path}/{name}")
-        elif not (UNFINISHED_PREFIX in path or os.path.lexists(path)):
-            new = View((layer.tree,)).at(path)
-            if new.location:  # and no marker of a removal
-                os.makedirs(os.path.dirname(path), exist_ok=True)
-                apply_to_real_files(layer, Change(path, Entry(path), new, None))
+        elif UNFINISHED_PREFIX not in path and not os.path.lexists(path):
+            is_marker = not View((layer.tree,)).at(path).location
+            if not is_marker:
+                _publish(location, path)
     remove_tree(location)
+
+
+def _publish(location: str, path: str) -> None:
+    """Another job must not find half of a file or of a folder."""
+    folder = os.path.dirname(path)
+    os.makedirs(folder, exist_ok=True)
+    unfinished = f"{folder}/{UNFINISHED_PREFIX}{os.urandom(4).hex()}"
+    try:
+        shutil.move(location, unfinished)
+        os.rename(unfinished, path)
+    finally:
+        remove_tree(unfinished)

@@ -1,5 +1,5 @@
 """Where a script's files are: the folders that bypass its layer, the libraries' caches, and the
-folders that may have the checkpoints of real jobs.
+paths that it names.
 """
 
 import ast
@@ -128,12 +128,11 @@ def mentioned_paths(source: ast.Module | None, arguments: Iterable[str]) -> list
     return list(dict.fromkeys(os.path.abspath(os.path.expanduser(path)) for path in paths))
 
 
-def likely_checkpoint_paths(source: ast.Module | None, arguments: Iterable[str]) -> list[str]:
+def paths_in_use(source: ast.Module | None, arguments: Iterable[str]) -> list[str]:
     """Return the paths that the script or its arguments name, and then the working folder."""
     words = [word for text in _texts_in(source, arguments) for word in text.split()]
     paths = []
     for path in named_paths(word for word in words if word.strip(os.sep)):
-        # A new checkpoint is named, but the earlier ones are beside it.
         nearest = path if os.path.exists(path) else os.path.dirname(path)
         if nearest not in ("/", "/dev", "/tmp") and not _SYSTEM.match(nearest):
             paths.append(os.path.realpath(nearest))

@@ -16,11 +16,10 @@ import posix
 import re
 import stat
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import NamedTuple
 
 from emucoll.harness.runtime.layer.caches import is_bookkeeping, is_called_by_library
-from emucoll.harness.runtime.layer.mounts import REAL_MOUNT
+from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, is_within_any
 
 REAL = ""
 """The tree that is the real file system."""
@@ -31,10 +30,6 @@ OPAQUE_ATTRIBUTE = "user.overlay.opaque"
 OPAQUE, GONE = "y", "gone"
 """Its values. The kernel gives the first to a folder that has replaced a lower one. A layer gives
 the second to a folder that was removed, but has to stay because of a mount.
-"""
-STAND_IN_MODE = stat.S_ISVTX | 0o755
-"""Marks a real folder that only exists so that native code can write into a new folder of a layer.
-Nobody else has a use for the sticky bit on a folder that only its owner can write to.
 """
 _MAX_LINKS = 40
 """Linux follows this many links in one path."""
@@ -56,8 +51,10 @@ class Confinement(NamedTuple):
     """The folders in which the new entries of libraries become real."""
     scratch: tuple[str, ...] = ()
     """The folders without an overlay in which native code can make real, new files."""
-    originals: str | None = None
-    """The folder for copies of the real files that are renamed where there is no namespace."""
+    writable: tuple[str, ...] = ()
+    """The only folders in which Landlock lets native code write. It is empty without Landlock."""
+    obstacle: str = ""
+    """Why there is no namespace."""
     root: str = ""
     """How a process outside the namespace reaches its root folder. It is empty within."""
     opens: int | None = None
@@ -65,12 +62,17 @@ class Confinement(NamedTuple):
 
     @property
     def has_namespace(self) -> bool:
-        """True if native code cannot change the real files."""
+        """True if native code runs in a mount namespace."""
         return bool(self.read_only)
 
+    @property
+    def guards_files(self) -> bool:
+        """True if native code cannot change the real files."""
+        return self.has_namespace or bool(self.writable)
+
     def without_namespace(self) -> "Confinement":
-        """Return what is left for a process that cannot enter one."""
-        return Confinement(caches=self.caches, originals=self.originals)
+        """Return what is left for a process that is outside of it."""
+        return Confinement(caches=self.caches) if self.has_namespace else self
 
     def without_overlays(self, reasons: dict[str, str]) -> "Confinement":
         """Return the same with these folders read-only."""
@@ -79,7 +81,9 @@ class Confinement(NamedTuple):
         return rest._replace(foreign=tuple(f for f in self.foreign if not rest.why_read_only(f)))
 
     def why_read_only(self, path: str) -> str | None:
-        """Return the reason for a resolved path, or None if it is beneath an overlay."""
+        """Return the reason for a resolved path, or None if native code can write there."""
+        if self.writable:
+            return None if is_within_any(path, self.writable) else self.obstacle
         reasons = {"/": "", **dict(self.read_only), **dict.fromkeys(self.folders)}
         while path not in reasons:
             path = path.rpartition("/")[0] or "/"
@@ -145,11 +149,6 @@ def moved_from(link_target: str) -> str | None:
     return link_target.removeprefix(MOVED_FROM) if link_target.startswith(MOVED_FROM) else None
 
 
-def is_stand_in(mode: int) -> bool:
-    """Return whether a real folder was made for a layer. It may have inherited the setgid bit."""
-    return stat.S_ISDIR(mode) and mode & (stat.S_ISVTX | 0o022) == stat.S_ISVTX
-
-
 def is_foreign(folder: str) -> bool:
     """Return whether a folder's owner or group is unknown in the namespace, so that an overlay can
     change nothing below it. Unknown owners look like the user `nobody`, who may be the caller.
@@ -159,12 +158,6 @@ def is_foreign(folder: str) -> bool:
         return posix.geteuid() != 0 and posix.stat(folder).st_gid != posix.getegid()
     except OSError as failure:
         return isinstance(failure, PermissionError)
-
-
-def _is_unused_stand_in(path: str) -> bool:
-    if not is_stand_in(posix.lstat(path).st_mode):
-        return False
-    return all(_is_unused_stand_in(f"{path}/{name}") for name in posix.listdir(path))
 
 
 class View:
@@ -221,11 +214,8 @@ class View:
         """Python has to share what native code has made there. Earlier entries are mounts."""
         if self.is_cache_entry(top) and not posix.access(top, os.F_OK, follow_symlinks=False):
             return True  # a library is about to make it
-        if top in self.confinement.folders or not posix.access(top, os.W_OK, follow_symlinks=False):
-            return False
-        with suppress(OSError):
-            return not is_stand_in(posix.lstat(top).st_mode)
-        return False
+        is_writable = posix.access(top, os.W_OK, follow_symlinks=False)
+        return is_writable and top not in self.confinement.folders
 
     def is_mounted(self, path: str) -> bool:
         """Return whether native code can change a resolved path, in an overlay."""
@@ -307,10 +297,6 @@ class View:
             opacity = "" if tree == REAL else opacity_of(location)
             if opacity == GONE:
                 break
-            if tree == REAL and is_stand_in(mode):
-                if not merged.location and _is_unused_stand_in(location):
-                    break
-                location = merged.location or location
             # The lowest folder has the true owner, mode and file system.
             merged = Entry(path, location, mode, (*merged.trees, tree))
             if opacity == OPAQUE:
@@ -345,12 +331,10 @@ class View:
             return [os.path.basename(entry.path) for entry in self.children(folder)]
         upper = (name for tree in folder.trees[:-1] for name in posix.listdir(tree + folder.path))
         may_be_hidden = dict.fromkeys(upper, True)
-        with posix.scandir(self.real_location(folder.path)) as entries:
-            for entry in entries:
-                may_be_hidden.setdefault(entry.name, entry.is_dir(follow_symlinks=False))
+        real = dict.fromkeys(posix.listdir(self.real_location(folder.path)), False)
         return [
             name
-            for name, needs_look in may_be_hidden.items()
+            for name, needs_look in (real | may_be_hidden).items()
             if not needs_look or self.child(folder, name).location
         ]
 

@@ -5,6 +5,7 @@ from typing import TypeVar
 
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.processes.event_loop import run_loop
+from emucoll.harness.runtime.processes.file_protection import join_shared_layer, protect_files
 from emucoll.harness.runtime.processes.usage import cpu_s, peak_rss_bytes
 from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.rpc.messages import Stop
@@ -34,6 +35,8 @@ def run_process(
             assert isinstance(setup, Stop)
         await rpc.close()
 
+    protect_files()
+    join_shared_layer()
     run_loop(connect_and_work, is_server=is_server)
 
 

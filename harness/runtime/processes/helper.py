@@ -19,6 +19,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from emucoll.errors import HarnessError
 from emucoll.harness.exit_codes import INTERRUPT_SIGNALS
+from emucoll.harness.runtime.processes.file_protection import protect_files
 from emucoll.harness.runtime.processes.signals import record_signals
 
 if TYPE_CHECKING:  # only a pool needs `multiprocessing`
@@ -37,6 +38,7 @@ def init_helper() -> None:
     started the helper handles it. Signals, which that process held back during the start, are let
     through.
     """
+    protect_files()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPT_SIGNALS)
 

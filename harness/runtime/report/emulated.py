@@ -8,6 +8,7 @@ from emucoll.harness.formatting import format_bytes, format_duration, pluralize
 from emucoll.harness.report.common import describe_environment, describe_saving
 from emucoll.harness.report.model import Block, Missing, Report, Section, Statement, labelled
 from emucoll.harness.report.terminal import text_lines
+from emucoll.harness.results.files import FileChanges, describe_file_changes
 from emucoll.harness.results.phases import EMUCOLL_ONLY_PHASES, largest_phase
 from emucoll.harness.results.program_lines import depends_on_timing
 from emucoll.harness.results.schema import RunResult
@@ -71,7 +72,10 @@ class RunReporter:
 
     def side_effects(self) -> list[Statement]:
         """Return what the user's code has done to their files, even if the run has failed."""
-        return []
+        script = self.result.script
+        changes = self.result.file_changes if script is None else script.file_changes
+        statements = labelled("files", describe_file_changes(changes or FileChanges()))
+        return [statement._replace(has_path=True) for statement in statements]
 
     def _setup(self) -> Block:
         result, lines = self.result, [describe_options(self.result, self.spec)]

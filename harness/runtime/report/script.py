@@ -28,7 +28,6 @@ from emucoll.harness.results.script import (
     ScriptLine,
     ScriptResult,
     ScriptSteps,
-    describe_file_changes,
 )
 from emucoll.harness.runtime.report.emulated import RunReporter
 from emucoll.harness.runtime.report.script_storage import describe_storage, storage_table
@@ -212,12 +211,6 @@ class ScriptReporter(RunReporter):
                 f"{format_duration(steps.slowest_s)}."
             )
         return labelled("steps", [text, *notes_on_steps(steps)])
-
-    def side_effects(self) -> list[Statement]:
-        if self.result.script is None or self._script.file_changes is None:
-            return []
-        statements = labelled("files", describe_file_changes(self._script.file_changes))
-        return [statement._replace(has_path=True) for statement in statements]
 
     def notes(self) -> Iterator[str]:
         if self.result.script is not None and len(self._script.real_ranks) < self.spec.nranks:

@@ -47,7 +47,12 @@ def finish_run(
         seed=spec.seed,
         ok=False,
         exit_code=HARNESS,  # `ok` and `exit_code` are decided below
-        warnings=[*measured.warnings, *collect_warnings(resolved, placement, outcome)],
+        warnings=[
+            *outcome.files.warnings,
+            *measured.warnings,
+            *collect_warnings(resolved, placement, outcome),
+        ],
+        file_changes=outcome.files.changes,
         nranks=spec.nranks,
         workers=len(placement.shares),
         servers=describe_servers(resolved, outcome),

@@ -93,8 +93,6 @@ class LayerSpec(NamedTuple):
     folder: str
     below: str | None
     direct: re.Pattern[str]
-    home: str
-    """The folder with what emucoll knows about the working folder."""
     mark: str
     """A random text, by which `direct` knows the names of the run's temporary files."""
     confinement: Confinement = Confinement()

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -16,7 +17,9 @@ from typing import Any
 import psutil
 
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.runtime.layer.landlock import restrict_writes
 from emucoll.harness.runtime.layer.mounts import Namespace
+from emucoll.harness.runtime.layer.overlay import prepare_native_code
 from emucoll.harness.runtime.script.channel import Channel
 from emucoll.harness.runtime.script.cleanup import remove_temporary_files
 from emucoll.harness.runtime.script.import_cache import ImportCache
@@ -119,8 +122,12 @@ class _Interpreter:
     ) -> None:
         self._errors = create_memory_file("errors")
         variables = {"OMP_NUM_THREADS": "1", **os.environ, **_VARIABLES}
-        if namespace is not None:  # git would stop at the top of an overlay
-            variables.setdefault("GIT_DISCOVERY_ACROSS_FILESYSTEM", "1")
+        variables |= prepare_native_code(job.layer.confinement, job.layer.folder)
+        confine: Callable[[], None] | None = None
+        if namespace is not None:
+            confine = partial(namespace.join, os.getcwd())
+        elif job.layer.confinement.writable:
+            confine = partial(restrict_writes, (*job.layer.confinement.writable, folder))
         if hash_seed is not None:
             variables["PYTHONHASHSEED"] = str(hash_seed)
         self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -135,7 +142,7 @@ class _Interpreter:
                 stdout=self._errors,
                 stderr=self._errors,
                 pass_fds=[descriptor for descriptor in inherited if descriptor is not None],
-                preexec_fn=None if namespace is None else partial(namespace.join, os.getcwd()),
+                preexec_fn=confine,
                 env=variables,
                 start_new_session=True,  # Ctrl-C is for the coordinator
             )

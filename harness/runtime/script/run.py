@@ -30,6 +30,7 @@ from emucoll.harness.runtime.layer.limits import (
     find_full_disk,
 )
 from emucoll.harness.runtime.layer.mounts import Namespace
+from emucoll.harness.runtime.layer.names import shorten
 from emucoll.harness.runtime.layer.opens import watching_opens
 from emucoll.harness.runtime.layer.overlay import (
     confining,
@@ -38,15 +39,14 @@ from emucoll.harness.runtime.layer.overlay import (
 )
 from emucoll.harness.runtime.layer.places import (
     direct_paths,
-    likely_checkpoint_paths,
     mentioned_paths,
+    paths_in_use,
 )
 from emucoll.harness.runtime.layer.view import Confinement
 from emucoll.harness.runtime.layer.workspace import (
-    Workspace,
+    DISCARD_VARIABLE,
     explaining_errors,
     private_files,
-    shorten,
 )
 from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
 from emucoll.harness.runtime.script.coordinator import Coordinator
@@ -93,11 +93,11 @@ def run(spec: Spec, progress: Progress) -> RunResult:
         if spec.out is not None:
             installed_torch()  # so that an impossible run leaves an earlier result alone
             prepare_directory(spec.out)
-        with private_files(keeps_apart=True) as files:
+        with private_files(keeps=True) as files:
             outcome = record(spec, progress)
         result = build_result(spec, *outcome, progress)
         assert result.script is not None
-        result.script = replace(result.script, file_changes=files.changes)
+        result.script = replace(result.script, file_changes=files.changes if files.keeps else None)
         result.warnings = [*files.warnings, *result.warnings]
         if (out := spec.out) is not None and not try_save(result, partial(save, result, {}, out)):
             result.exit_code = result.exit_code or USAGE
@@ -114,18 +114,22 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
     elif spec.until and until.function:
         require_function(until.function, spec.script, source)
     numbers, began_at = _numbers_in(source, spec.script_args), time.time()
-    paths, mark = likely_checkpoint_paths(source, spec.script_args), secrets.token_hex(4)
+    paths, mark = paths_in_use(source, spec.script_args), secrets.token_hex(4)
 
     def attempt(spec: Spec, ranks: dict[int, str]) -> Outcome:
-        layer = files.new_layer(direct := direct_paths(files.root, mark))
-        layer_spec = LayerSpec(layer.folder, files.kept, direct, files.home, mark)
+        direct = direct_paths(files.root, mark)
+        layer = Layer(files.new_layer_folder(), files.kept, direct)
+        layer_spec = LayerSpec(layer.folder, files.kept, direct, mark)
         job = _make_job(spec, began_at, layer_spec, locates_memory)
         # A profile makes many runs, and only asks what they cost.
         count = 1 if locates_memory or spec.nranks == 1 else 2
         job = job._replace(hash_seeds=_choose_hash_seeds(spec.seed, count))
         with ExitStack() as stack:
+            stack.callback(files.finish, layer)
             # The runs of a check overlap, and inotify does not say who has opened a file.
-            opens = None if files.is_discarded else stack.enter_context(watching_opens())
+            opens = (
+                None if DISCARD_VARIABLE in os.environ else stack.enter_context(watching_opens())
+            )
             with explaining_errors(files.root):
                 namespace = stack.enter_context(confining(layer, files.confinement, opens))
                 protect_from_kept_changes(layer)
@@ -134,7 +138,7 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
             return outcome
 
     with private_files() as files, files.watching(paths, paths_of_job(spec, source)):
-        return _attempt_until_settled(spec, attempt, files, progress)
+        return _attempt_until_settled(spec, attempt, progress)
 
 
 def _report_inputs(layer: Layer) -> None:
@@ -168,7 +172,7 @@ def record_saves(
     direct = direct_paths(search_folder, mark)
     layer = Layer(f"{folder}/layer", below, direct)
     layer.create()
-    layer_spec = LayerSpec(layer.folder, below, direct, folder, mark)
+    layer_spec = LayerSpec(layer.folder, below, direct, mark)
     job = _make_job(spec, time.time(), layer_spec, locates_memory=False)._replace(save_log=log)
     numbers = _numbers_in(source, spec.script_args)
     with ExitStack() as stack:
@@ -180,10 +184,7 @@ def record_saves(
 
 
 def _attempt_until_settled(
-    spec: Spec,
-    attempt: Callable[[Spec, dict[int, str]], Outcome],
-    files: Workspace,
-    progress: Progress,
+    spec: Spec, attempt: Callable[[Spec, dict[int, str]], Outcome], progress: Progress
 ) -> Outcome:
     """Run the script again while other ranks may avoid its failure. Only the last layer stays."""
     began_at = time.monotonic()
@@ -199,7 +200,6 @@ def _attempt_until_settled(
             f"Rank {earlier.stopped.rank} may have failed because of the ranks that emucoll chose, "
             f"so the script runs again with ranks {listed} from the start."
         )
-        files.discard_latest()
         outcome = attempt(replace(spec, deadline_s=spec.deadline_s - used_s), ranks)
         outcome.recording.attempts = number
         if outcome.stopped is None:
@@ -263,8 +263,7 @@ def _attempt(
         stopped = reason
     finally:
         files.finish()
-    if namespace is not None:
-        stopped = _consider_confinement(stopped, recording, layer)
+    stopped = _consider_confinement(stopped, recording, layer)
     if paths := layer.exposed.opened_while_outdated():
         outdated = OutdatedFilesOpened([*map(shorten, paths)])
         stopped = stopped or outdated
@@ -275,15 +274,16 @@ def _attempt(
 def _consider_confinement(
     stopped: ScriptStopped | None, recording: Recording, layer: Layer
 ) -> ScriptStopped | None:
-    """Make a run undecided if the namespace has refused a write, or may have caused a failure."""
+    """Make a run undecided if the confinement has refused a write, or may have caused a failure."""
     own = stopped.failed.lines_with_limits if isinstance(stopped, RankFailed) else ()
     lines = [*own, *recording.lines_with_limits]
     limit = explain_limit(lines, layer.confinement, has_failed=stopped is not None)
+    limit = limit or find_full_disk(layer.folder)
     if stopped is None:
         return None if limit is None else WriteRefused(limit)
     # Another program need not say why it has failed, or may say so in another language.
     given = without_system_paths(r.path for r in layer.journal.records() if r.kind == "given")
-    limit = limit or explain_read_only(given, layer.confinement) or find_full_disk(layer.folder)
+    limit = limit or explain_read_only(given, layer.confinement)
     if limit is not None:
         stopped.add_undecided_reason(limit, OVERLAY_ADVICE)
     return stopped

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.exit_codes import INTERRUPTED, UNDECIDED
+from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.formatting import format_duration
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.environment import read_environment
@@ -192,23 +192,7 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
     """Run the simulation, and return its result together with what it cost this machine."""
     resolved, spec = simulator.resolved, simulator.spec
     start_s, cpu_before_s = time.monotonic(), cpu_s()
-    warnings: list[RunWarning] = []
-    if spec.private_files:
-        from emucoll.harness.runtime.simulation import program_files
-
-        obstacle = program_files.obstacle_to_mounting()
-        with (
-            program_files.workspace_for(str(spec.program), obstacle) as workspace,
-            program_files.patch_files(),
-            program_files.using_files(
-                workspace.new_folder(), workspace.confinement
-            ) as simulator.files,
-        ):
-            outcome = simulator.run()
-        warnings = workspace.warnings
-    else:
-        outcome = simulator.run()
-    warnings = [*warnings, *_warn_of_closes(simulator)]
+    outcome = simulator.run()
     simulation = Simulation(
         seconds=time.monotonic() - start_s,
         cpu_s=cpu_s() - cpu_before_s,
@@ -221,23 +205,16 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
         environment=msgspec.structs.replace(read_environment("virtual"), loop="virtual"),
         controller_cpu_s=0.0,
         kernel_socket_bytes=None,
-        warnings=warnings,
+        warnings=list(_warn_of_closes(simulator)),
         charges=simulator.charges,
     )
-
-    def adapt(result: RunResult) -> None:
-        _mark_as_simulated(result, simulator, simulation)
-        if spec.private_files:
-            confinement, folder = workspace.confinement, workspace.root
-            if error := program_files.error_of_confinement(result.error, "", confinement, folder):
-                result.error, result.exit_code = error, UNDECIDED
 
     return finish_run(
         resolved,
         Placement(shares=(range(spec.nranks),), window=None),  # as if one worker ran all ranks
         outcome,
         measured,
-        adapt,
+        lambda result: _mark_as_simulated(result, simulator, simulation),
     )
 
 

@@ -24,6 +24,7 @@ from emucoll.errors import Deadlock, UsageError
 from emucoll.guard import MAX_CPU_S, following_pace, guarded, has_stopped, stop_if_out_of_memory
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.failure.deadlock import join_stacks
+from emucoll.harness.runtime.failure.files import reject_if_disk_is_full
 from emucoll.harness.runtime.failure.program import is_timeout
 from emucoll.harness.runtime.failure.recovery import judge_returns
 from emucoll.harness.runtime.outcome import Outcome
@@ -74,7 +75,7 @@ from emucoll.sim.store_link import supports
 from emucoll.trace import IDLE
 
 if TYPE_CHECKING:
-    from emucoll.harness.runtime.simulation.program_files import ProgramFiles
+    from emucoll.harness.runtime.private_files.process import ProcessFiles
 
 MAX_STUCK_KEYS = 8
 """The largest number of the store's unset keys that a failed run reports."""
@@ -96,7 +97,7 @@ class VirtualRun(SimulatedCluster):
         self._job: Job | None = None
         self._program: ProgramRanks | None = None
         self.program_faults: ProgramFaults | None = None
-        self.files: ProgramFiles | None = None
+        self.files: ProcessFiles | None = None
         self._cleanup = ExitStack()
         self.on_output: Callable[[str], None] = lambda line: None
         """Gets each line that the ranks of a user's program print."""
@@ -105,7 +106,16 @@ class VirtualRun(SimulatedCluster):
         """Simulate the run until it is completed or fails, and return its outcome. Ctrl-C and
         SIGTERM end it with an outcome, too. Raises OverLimit.
         """
-        has_users_code = bool(self.resolved.workload.user_modules)
+        if not self.resolved.workload.user_modules:
+            return self._simulate(has_users_code=False)
+        from emucoll.harness.runtime.private_files.runs import simulating
+
+        with simulating(self.outcome.files, self.spec.private_files) as self.files:
+            self._simulate(has_users_code=True)
+        reject_if_disk_is_full(self.outcome)
+        return self.outcome
+
+    def _simulate(self, has_users_code: bool) -> Outcome:
         with (
             guarded(max(MAX_CPU_S, self.spec.deadline_s)) if has_users_code else nullcontext(),
             following_pace(self.spec.nranks, self._running_slot),
@@ -194,8 +204,7 @@ class VirtualRun(SimulatedCluster):
         assert self._program is not None
         if self.outcome.failure is None:
             missed = [fault for waiting in faults.waiting_for_calls.values() for fault in waiting]
-            with nullcontext() if self.files is None else self.files.shown_outside_of_ranks():
-                rejection = judge_returns(self._program.returned, self.spec.invariant, missed)
+            rejection = judge_returns(self._program.returned, self.spec.invariant, missed)
             if rejection is not None:
                 self.fail(rejection)
         faults.conclude()
@@ -273,7 +282,7 @@ class VirtualRun(SimulatedCluster):
             task.cancel()
         rank.phase, rank.peer = self.trace.phase(CRASHED), None
         if self.files is not None:
-            self.files.release_locks()
+            self.files.calls.release_locks()
         has_returned = bool(self.totals[rank.slot])
         if comes_back and has_returned:
             self.totals[rank.slot] = 0.0

@@ -10,7 +10,7 @@ import secrets
 import signal
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from tempfile import TemporaryDirectory
+from tempfile import mkdtemp
 
 import numpy as np
 import zmq.asyncio
@@ -26,6 +26,7 @@ from emucoll.harness.runtime.external.endpoints import (
     external_servers,
     external_store,
 )
+from emucoll.harness.runtime.failure.files import reject_if_disk_is_full
 from emucoll.harness.runtime.failure.program import is_timeout
 from emucoll.harness.runtime.failure.wrong_ring import find_wrong_end
 from emucoll.harness.runtime.outcome import BringUp, Outcome, Placement
@@ -166,16 +167,18 @@ class Controller(Supervisor):
         Raises HarnessError if the run cannot begin.
         """
         with self._catch_signals() as signals, ExitStack() as stack:
-            if site is None and self._resolved.workload.makes_own_calls:
-                self._ports_folder = stack.enter_context(
-                    TemporaryDirectory(prefix="emucoll-ports-")
-                )
+            if site is None and self._resolved.workload.user_modules:
+                from emucoll.harness.runtime.private_files.runs import sharing_layer
+
+                folder = stack.enter_context(sharing_layer(self.outcome.files))
+                self._ports_folder = mkdtemp(dir=folder)
             if site is None:
                 context = stack.enter_context(zmq.asyncio.Context())
                 local = LocalSite(context, self.spec.bind, self.spec.ip, RUN_MODULES)
                 site = stack.enter_context(closing(local))
             self._site = site
             await self._supervise(self.spec.deadline_s)
+        reject_if_disk_is_full(self.outcome)
         # Signals that were recorded but not counted came too late for the event loop.
         self.interrupted_late |= len(signals) > self._interrupt_count
         return self.outcome

@@ -17,8 +17,8 @@ from emucoll.harness.scaling.check.baselines import to_baseline_run
 from emucoll.harness.scaling.check.checkouts.borrowed_files import BorrowedFiles
 from emucoll.harness.scaling.check.checkouts.builds import BuildFailed
 from emucoll.harness.scaling.check.checkouts.diff import read_diff
+from emucoll.harness.scaling.check.checkouts.job_files import share_job_files
 from emucoll.harness.scaling.check.checkouts.merge_base import choose_base
-from emucoll.harness.scaling.check.checkouts.script_sources import share_job_files
 from emucoll.harness.scaling.check.checkouts.worktrees import (
     SideBySide,
     temporary_worktree,

@@ -259,13 +259,8 @@ def _job_of(run: Spec, nranks: int, cluster: str) -> ProjectSpec:
 
 
 def _program_of(run: Spec, nranks: int, cluster: str) -> Spec:
-    """Return the simulation of a program at the target. Its files are discarded, since nobody
-    expects a sweep of small jobs to leave those of 98,304 ranks.
-    """
-    options = _given_options(run, _PROGRAM_OPTIONS) | {
-        "program": run.program,
-        "private_files": True,
-    }
+    """Return the simulation of a program at the target."""
+    options = _given_options(run, _PROGRAM_OPTIONS) | {"program": run.program}
     return complete_spec({**options, "nranks": nranks, "world": "virtual", "cluster": cluster})
 
 

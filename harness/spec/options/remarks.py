@@ -41,16 +41,17 @@ def collecting_remarks() -> Iterator[list[Remark]]:
         _collected.reset(token)
 
 
-def remark(text: str, code: str = READING) -> None:
+def remark(text: str, code: str = READING, is_urgent: bool = False) -> None:
     """Print a warning about the running command on stderr, once, and keep it for the command's
-    result. Outside a command, as when called from Python, only `collecting_remarks` gets it.
+    result. Outside a command, as when called from Python, only `collecting_remarks` gets it, and
+    only an urgent one is printed.
     """
     if (collected := _collected.get()) is not None:
         collected.append(Remark(code, text))
     context = click.get_current_context(silent=True)
-    if context is None:
+    if context is None and not is_urgent:
         return
-    printed: list[Remark] = context.meta.setdefault(_REMARKS_KEY, [])
+    printed: list[Remark] = [] if context is None else context.meta.setdefault(_REMARKS_KEY, [])
     if Remark(code, text) not in printed:
         printed.append(Remark(code, text))
         with contextlib.suppress(OSError, ValueError):  # stderr may be closed

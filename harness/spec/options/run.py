@@ -290,8 +290,8 @@ RUN_OPTIONS: OptionGroups = {
         ),
         Option(
             "--private-files",
-            "Discard what the program changes in your files, as `ft fuzz` does. A fault at a "
-            "change to a file implies this.",
+            "Start from your real files alone and discard the program's changes, as `ft fuzz` "
+            "does. A fault at a change to a file implies this.",
             only_in="virtual",
             rare=True,
         ),

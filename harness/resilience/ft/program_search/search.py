@@ -39,14 +39,8 @@ from emucoll.harness.runtime.failure.recovery import (
     PROGRAMS_FAILURES,
     describe_shared_globals,
 )
-from emucoll.harness.runtime.layer.workspace import Workspace
 from emucoll.harness.runtime.processes.pool import ProcessPool
 from emucoll.harness.runtime.simulation.program_faults import GRACE_S
-from emucoll.harness.runtime.simulation.program_files import (
-    import_privately,
-    obstacle_to_mounting,
-    workspace_for,
-)
 from emucoll.harness.spec.faults import Outage
 from emucoll.harness.spec.options.run import complete_spec
 from emucoll.harness.spec.program import ProgramWorkload
@@ -80,23 +74,13 @@ def search(spec: SearchSpec, progress: Progress) -> tuple[FuzzResult, int]:
     look_in_working_folder()
     # Two processes have different seeds for their hashes, which shows a program that depends on it.
     processes = max(2, len(os.sched_getaffinity(0)))
-    with workspace_for(spec.program) as workspace, ProcessPool(processes) as pool:
-        confinement = workspace.confinement
-        # The trials are confined in any case, since they have processes of their own.
-        for_import = confinement.without_namespace() if obstacle_to_mounting() else confinement
-        import_privately(spec.program, workspace.new_folder(), for_import)
-        job = _job_without_faults(spec)
-        result, exit_code = _Search(spec, job, pool, workspace, progress).run(known)
-    result.warnings[:0] = workspace.warnings
-    return result, exit_code
+    with ProcessPool(processes) as pool:
+        return _Search(spec, _job_without_faults(spec), pool, progress).run(known)
 
 
 class _Search:
-    def __init__(
-        self, spec: SearchSpec, job: Spec, pool: ProcessPool, files: Workspace, progress: Progress
-    ) -> None:
+    def __init__(self, spec: SearchSpec, job: Spec, pool: ProcessPool, progress: Progress) -> None:
         self._spec, self._job, self._pool = spec, job, pool
-        self._folder, self._confinement = files.new_folder(), files.confinement
         self._progress = progress
         self._began_s = time.monotonic()
         self._search_path = own_search_path()
@@ -163,8 +147,6 @@ class _Search:
         return Trial(
             spec=spec,
             search_path=self._search_path,
-            folder=self._folder,
-            confinement=self._confinement,
             max_cpu_s=self._max_cpu_s,
         )
 

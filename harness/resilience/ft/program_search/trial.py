@@ -4,7 +4,6 @@ Such a process imports the program once, and forks for each schedule. So every s
 the state that a new process would have, without the seconds that importing PyTorch takes.
 """
 
-import atexit
 import ctypes
 import gc
 import hashlib
@@ -12,7 +11,6 @@ import os
 import random
 import signal
 import sys
-import tempfile
 import traceback
 from collections import defaultdict
 from contextlib import suppress
@@ -33,17 +31,11 @@ from emucoll.harness.resilience.ft.program_search.gaps import statements_to_mark
 from emucoll.harness.results.recovery import Recovery
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.failure.errors import explain_failure
-from emucoll.harness.runtime.layer.copying import remove_tree
-from emucoll.harness.runtime.layer.mounts import can_gain_right_to_mount
-from emucoll.harness.runtime.layer.view import Confinement
+from emucoll.harness.runtime.failure.files import error_of_layer
+from emucoll.harness.runtime.outcome import FilesOfRun
+from emucoll.harness.runtime.private_files.runs import simulating
 from emucoll.harness.runtime.simulation.call_history import HistoryEntry
 from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
-from emucoll.harness.runtime.simulation.program_files import (
-    error_of_confinement,
-    import_privately,
-    patch_files,
-    using_files,
-)
 from emucoll.harness.runtime.simulation.run import prepare
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.statement_marks import mark_at_import
@@ -81,9 +73,6 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     spec: Spec
     search_path: list[str]
     """The folders in which the user's modules are looked for."""
-    folder: str
-    """Where the layers of files are."""
-    confinement: Confinement
     max_cpu_s: float
     not_after: float = float("inf")
     """The time on the monotonic clock after which the trial is skipped."""
@@ -124,20 +113,18 @@ def run_trial(trial: Trial) -> Outcome | None:
     look_in(os.getcwd(), *trial.search_path)
     _executed_statements()
     without_faults = msgspec.structs.replace(trial.spec, inject=(), deadline_s=1.0)
-    resolved, setting = _prepare(without_faults, trial.folder, trial.confinement)
+    resolved, setting = _prepare(without_faults)
     reading, writing = os.pipe()
-    folder = tempfile.mkdtemp(dir=trial.folder)
     printed_before = os.fstat(2).st_size  # a pool's process has a file as its stderr
-    if (pid := os.fork()) == 0:
-        os.close(reading)
-        _TrialRun(replace(resolved, spec=trial.spec), setting, writing).run_and_exit(trial, folder)
-    os.close(writing)
-    with open(reading, "rb") as pipe:
-        # A subprocess of the program may hold the pipe open, so this must not wait for its end.
-        reply = pipe.readline()
-    _, status = os.waitpid(pid, 0)
-    if trial.spec.inject:  # the files of the first run may have to be rescued
-        remove_tree(folder)
+    with simulating(files := FilesOfRun(), has_crash_points=True):
+        if (pid := os.fork()) == 0:
+            os.close(reading)
+            _TrialRun(replace(resolved, spec=trial.spec), setting, writing).run_and_exit(trial)
+        os.close(writing)
+        with open(reading, "rb") as pipe:
+            # A subprocess of the program may hold the pipe open, so this must not wait for its end.
+            reply = pipe.readline()
+        _, status = os.waitpid(pid, 0)
     if not reply:
         code = os.waitstatus_to_exitcode(status)
         ending = (
@@ -149,7 +136,7 @@ def run_trial(trial: Trial) -> Outcome | None:
         )
     outcome = msgspec.json.decode(reply, type=Outcome)
     printed = os.pread(2, _MAX_PRINTED_BYTES, printed_before).decode(errors="replace")
-    if error := error_of_confinement(outcome.error, printed, trial.confinement, trial.folder):
+    if error := error_of_layer(outcome.error, files, printed):
         outcome.error, outcome.exit_code = error, UNDECIDED
     if trial.preloads and (missing := set(outcome.imported) - _preloaded):
         _preload(str(trial.spec.program), [name for name in outcome.imported if name in missing])
@@ -163,15 +150,10 @@ def _executed_statements() -> set[tuple[str, int]]:
 
 
 @cache
-def _prepare(spec: Spec, folder: str, confinement: Confinement) -> tuple[Resolved, Setting]:
-    # This runs last of the exit handlers, so no finalizer of the program sees the real files.
-    atexit.register(_exit, 0)
-    for_import = confinement if can_gain_right_to_mount() else confinement.without_namespace()
-    import_privately(str(spec.program), folder, for_import)
+def _prepare(spec: Spec) -> tuple[Resolved, Setting]:
     prepared = prepare(spec)
     if spec.invariant is not None:
         find_invariant(spec.invariant)
-    patch_files()  # for as long as this process lives
     _preload(str(spec.program), [])
     return prepared
 
@@ -198,13 +180,12 @@ class _TrialRun(VirtualRun):
         self._known_modules = set(sys.modules)
         self._calls_before_fault: set[HistoryEntry] = set()
 
-    def run_and_exit(self, trial: Trial, folder: str) -> NoReturn:
+    def run_and_exit(self, trial: Trial) -> NoReturn:
         try:
             _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
             signal.signal(signal.SIGPROF, self._stop)
             signal.setitimer(signal.ITIMER_PROF, trial.max_cpu_s)
-            with using_files(folder, trial.confinement) as self.files:
-                self.run()
+            self.run()
         except BaseException:
             traceback.print_exc()
         _exit(1)

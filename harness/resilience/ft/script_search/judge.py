@@ -14,7 +14,7 @@ from emucoll.harness.formatting import join_words, name_some
 from emucoll.harness.resilience.ft.script_search.runs import Run
 from emucoll.harness.resilience.ft.script_search.states import State, contents_of
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.runtime.layer.workspace import shorten
+from emucoll.harness.runtime.layer.names import shorten
 
 
 class Part(NamedTuple):

@@ -7,8 +7,8 @@ from emucoll.harness.report.model import Block, Line, Report, Table
 from emucoll.harness.resilience.ft.schema import Crash, FuzzResult, Violation
 from emucoll.harness.resilience.ft.script_search.states import NATIVE_CODE, Contents, State
 from emucoll.harness.resilience.ft.search_report import search_report
+from emucoll.harness.runtime.layer.names import shorten
 from emucoll.harness.runtime.layer.view import REMOVED, moved_from
-from emucoll.harness.runtime.layer.workspace import shorten
 
 _MAX_FILES_SHOWN = 24
 _DONE = {

@@ -41,9 +41,9 @@ from emucoll.harness.resilience.ft.script_search.states import (
 from emucoll.harness.resilience.ft.search_spec import ScriptSearchSpec
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.runtime.layer.names import without_numbers
-from emucoll.harness.runtime.layer.places import likely_checkpoint_paths
-from emucoll.harness.runtime.layer.workspace import Workspace, discarded_files, shorten
+from emucoll.harness.runtime.layer.names import shorten, without_numbers
+from emucoll.harness.runtime.layer.places import paths_in_use
+from emucoll.harness.runtime.layer.workspace import Workspace, private_files
 from emucoll.harness.runtime.processes.pool import ProcessPool
 from emucoll.harness.runtime.script.fit.population import JobShape, Population
 from emucoll.harness.runtime.script.fit.search import FEWEST_SAMPLES, HELD_OUT
@@ -80,9 +80,9 @@ def search(spec: ScriptSearchSpec, progress: Progress) -> tuple[FuzzResult, int]
         raise UsageError(f"--budget is {spec.budget_s:g} s: expected more than 0")
     known, began_s = KnownViolations(spec.accept, spec.compare), time.monotonic()
     source = parse_script(job := _job_of(spec))
-    paths = likely_checkpoint_paths(source, spec.script_args)
+    paths = paths_in_use(source, spec.script_args)
     installed_torch()
-    with discarded_files() as files, files.watching(paths, paths_of_job(job, source)):
+    with private_files() as files, files.watching(paths, paths_of_job(job, source)):
         may_add_ranks = not (spec.real or spec.real_ranks)
         while True:
             try:

@@ -8,10 +8,11 @@ from collections.abc import Iterable, Set
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from emucoll.harness.runtime.layer.names import has_log_name, is_hidden, without_numbers
+from emucoll.harness.runtime.layer.names import is_hidden, without_numbers
 from emucoll.harness.runtime.layer.observed import HALF_WRITE, WRITE
 from emucoll.harness.runtime.layer.view import OPAQUE_ATTRIBUTE, TREE_NAME
 from emucoll.harness.runtime.script.save_log import Event, Node
+from emucoll.harness.scaling.check.checkouts.job_files import has_log_name
 
 Tree: TypeAlias = dict[str, Node]
 Contents: TypeAlias = dict[str, tuple[str, int]]

@@ -14,8 +14,9 @@ import torch.distributed as dist
 
 from emucoll.harness.runtime.layer.layer import TooLarge
 from emucoll.harness.runtime.layer.limits import lines_with_limits
-from emucoll.harness.runtime.layer.names import has_checkpoint_name
+from emucoll.harness.runtime.layer.names import without_numbers
 from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
+from emucoll.harness.runtime.layer.real_files import entries_of
 from emucoll.harness.runtime.script.lines import OWN_FOLDERS, is_worth_naming
 from emucoll.harness.runtime.script.messages import Failed, Frame, Stack, Trust
 from emucoll.harness.runtime.script.rank import backends, cuda, cuda_memory, generators, tensors
@@ -133,16 +134,17 @@ def _comes_from_socket(error: BaseException) -> bool:
     return bool(is_timeout or isinstance(error, ConnectionError) or "Address already" in str(error))
 
 
-def _is_part_of_real_checkpoint(path: str) -> bool:
-    location = FILES.layer.now.real_location(path)
-    return has_checkpoint_name(path) and FILES.real_files().has_other_version(location)
+def _is_among_real_files(path: str) -> bool:
+    """Return whether a real job has left files whose names differ only in their numbers."""
+    folder, name = os.path.split(FILES.layer.now.real_location(path))
+    return any(without_numbers(e.name) == without_numbers(name) for e in entries_of(folder))
 
 
 def _misses_hosts_file(error: BaseException) -> bool:
     """The name of a host's or a rank's own file has a number in it."""
     for cause in _chain(error):
         if isinstance(cause, FileNotFoundError):
-            if _is_part_of_real_checkpoint(os.path.abspath(str(cause.filename))):
+            if _is_among_real_files(os.path.abspath(str(cause.filename))):
                 return False
             folder, name = os.path.split(str(cause.filename))
             if OBSERVER.misses_shared_memory or re.search(r"\d", os.path.basename(folder) + name):

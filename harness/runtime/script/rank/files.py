@@ -10,13 +10,11 @@ import weakref
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Literal
 
 import torch.distributed as dist
 
 from emucoll.harness.runtime.layer import interception
-from emucoll.harness.runtime.layer.checkpoints import RealFiles, read_written
 from emucoll.harness.runtime.layer.journal import Kind
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.names import NUMBER, is_hidden, without_numbers
@@ -59,7 +57,6 @@ class RankFiles:
     saves: RecordingLayer | None = None
     """The same layer, in a run of `ft fuzz`."""
     absent: AbsentFiles
-    real_files: Callable[[], RealFiles]
 
     def __init__(self) -> None:
         self.new_files: list[NewFile] = []
@@ -90,16 +87,7 @@ class RankFiles:
         self.layer = self.saves or Layer(spec.folder, spec.below, spec.direct)
         self.layer.confine(spec.confinement)
         self.absent = AbsentFiles(self.layer)
-        locate = self.layer.now.real_location
-        written = {locate(path): stamp for path, stamp in read_written(spec.home).items()}
-        self.real_files = partial(RealFiles, written, os.getcwd())
-        interception.install(self.layer, self._may_really_create, spec.mark)
-
-    def _may_really_create(self, folder: str) -> bool:
-        """Return whether a folder may be created on the real disk. That is never so in a search,
-        because the files that native code writes into it would remain after the run.
-        """
-        return self.saves is None and self.real_files().is_far_from_checkpoints(folder)
+        interception.install(self.layer, spec.mark)
 
     def has_private_files(self) -> bool:
         """Return whether the script may see other files than native code does."""

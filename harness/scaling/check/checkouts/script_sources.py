@@ -7,14 +7,10 @@ import filecmp
 import linecache
 import os
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.runtime.layer.checkpoints import search
-from emucoll.harness.runtime.layer.names import has_checkpoint_name, has_log_name, is_source
-from emucoll.harness.scaling.check.checkouts.git import list_files
 from emucoll.harness.scaling.check.checkouts.import_hook import Rules, is_inside
 from emucoll.harness.spec.script import parse_until, script_file
 
@@ -39,22 +35,6 @@ def with_located_script(arguments: Sequence[str], rules: Rules) -> list[str]:
         locate_script(word, rules) if flag == "--script" else word
         for flag, word in zip(("", *arguments), arguments, strict=False)
     ]
-
-
-def share_job_files(working_tree: Path, base: Path) -> None:
-    """Link the checkpoints, the logs and the ignored data of the working tree into the base, so
-    that both start from the same files. Any other untracked file may be part of the change.
-    """
-    untracked = "--others", "--directory"
-    ignored = set(list_files(working_tree, *untracked, "--ignored", "--exclude-standard"))
-    for name in list_files(working_tree, *untracked):
-        files = list(search([str(working_tree / name)]))
-        has_checkpoint = any(map(has_checkpoint_name, [name.rstrip("/"), *files]))
-        is_package = (working_tree / name / "__init__.py").exists()
-        is_data = name in ignored and not any(map(is_source, files))
-        if (has_checkpoint or is_data or all(map(has_log_name, files))) and not is_package:
-            with suppress(OSError):  # the base has that path itself, or lacks the folder above it
-                (base / name).symlink_to(working_tree / name)
 
 
 def check_same_stop(base: RunResult, candidate: RunResult, folders: Sequence[Path]) -> None:

@@ -22,8 +22,8 @@ from emucoll.harness.exit_codes import HARNESS
 from emucoll.harness.report.progress import last_step
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.failures import failure_result
+from emucoll.harness.results.files import REAL_FILES_CHANGED
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.script import CHECKPOINT_CHANGED, REAL_FILES_CHANGED
 from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE
 from emucoll.harness.runtime.processes.compiled_loops import load_engine
@@ -302,7 +302,7 @@ class SideBySide:
             results = [run.result(kind) for run in pending]
             for result in results:
                 for warning in result.warnings:
-                    if warning.code in (CHECKPOINT_CHANGED, REAL_FILES_CHANGED):
+                    if warning.code == REAL_FILES_CHANGED:
                         remark(warning.text, warning.code)  # in case the command ends early
             return results
 

@@ -6,14 +6,13 @@ from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.results.environment import environment_differences, read_environment
-from emucoll.harness.results.schema import RunWarning
-from emucoll.harness.results.script import (
-    CHECKPOINT_CHANGED,
+from emucoll.harness.results.files import (
     FILES_CHANGED,
     NOT_CONFINED,
     READ_ONLY,
     REAL_FILES_CHANGED,
 )
+from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.checkouts.script_sources import have_same_files
 from emucoll.harness.scaling.check.checkouts.worktrees import count_changed_files
@@ -165,7 +164,7 @@ def _about_files(found: Findings) -> list[RunWarning]:
         for warning in seen.result.warnings:
             # Either side can harm real files. Of other warnings, the candidate's last is enough.
             is_about_code = warning.code in (FILES_CHANGED, NOT_CONFINED, READ_ONLY)
-            if warning.code in (CHECKPOINT_CHANGED, REAL_FILES_CHANGED):
+            if warning.code == REAL_FILES_CHANGED:
                 warnings[warning.text] = warning
             elif is_about_code and seen.side == "candidate":
                 warnings[warning.code] = warning

@@ -20,7 +20,9 @@ from types import ModuleType
 from emucoll.collectives import ALL_ALLGATHERS
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
+from emucoll.harness.runtime.processes.file_protection import protect_files
 from emucoll.loading import forget_loaded, look_in, own_search_path
+from emucoll.private_files import importing_users_code
 
 _OPTIONS = ("program", "invariant", "allgather", "formation")
 """The options that accept objects."""
@@ -168,7 +170,8 @@ def _state_after_import(name: str) -> bytes | None:
 
 def _report_state(name: str, *folders: str) -> None:
     look_in(*folders)
-    with redirect_stdout(sys.stderr):
+    protect_files()
+    with importing_users_code(), redirect_stdout(sys.stderr):
         instance = resolve_name(name)
     sys.stdout.buffer.write(_state(instance) or b"")
 

@@ -1,0 +1,42 @@
+"""Keeps a limit of the private layer of files from counting as a failure, or as a pass."""
+
+from msgspec.structs import replace
+
+from emucoll.errors import ErrorCode
+from emucoll.harness.exit_codes import UNDECIDED
+from emucoll.harness.results.schema import RunError
+from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE, explain_limit, lines_with_limits
+from emucoll.harness.runtime.outcome import FilesOfRun, Outcome
+from emucoll.harness.runtime.state_machine import Rejection
+
+_COULD_NOT_WRITE = RunError(code=ErrorCode.UNDECIDED, what="Your code could not write a file.")
+
+
+def reject_if_disk_is_full(outcome: Outcome) -> None:
+    """Keep a run from passing, although its code may have gone on after the error."""
+    if outcome.failure is None and outcome.files.full_disk is not None:
+        outcome.failure = Rejection(_COULD_NOT_WRITE, UNDECIDED)
+
+
+def error_of_layer(
+    failure: RunError | None, files: FilesOfRun, printed: str = ""
+) -> RunError | None:
+    """Return the error of a run that is undecided, because its layer has refused a write or may
+    have caused the `failure`.
+    """
+    if not files.confinement.bypasses or (failure and failure.code == ErrorCode.INTERRUPTED):
+        return None  # the run has had no layer
+    text = printed if failure is None else f"{failure.what}\n{printed}"
+    limit = files.full_disk
+    limit = limit or explain_limit(lines_with_limits(text), files.confinement, failure is not None)
+    if failure is not None:
+        limit = limit or files.read_only
+    if limit is None:
+        return None
+    return replace(
+        failure or _COULD_NOT_WRITE,
+        code=ErrorCode.UNDECIDED,
+        evidence=limit,
+        cause=None,
+        next=OVERLAY_ADVICE,
+    )

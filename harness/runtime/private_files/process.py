@@ -1,0 +1,253 @@
+"""Confines a process of emucoll from the moment at which it first loads the user's code.
+
+A mount namespace can be left again, so the process is in it only while that code runs. Landlock
+stays, so emucoll's own calls then go to a thread that it does not restrict.
+
+Mounting takes longer than a small run, and most code changes no file. So a layer serves one run
+after the other, until one of them has changed it.
+"""
+
+import ast
+import atexit
+import gc
+import os
+import pickle
+import posix
+import secrets
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from re import Pattern
+from typing import NamedTuple
+
+from emucoll.errors import UsageError
+from emucoll.harness.runtime.layer.copying import remove_tree
+from emucoll.harness.runtime.layer.landlock import restrict_writes
+from emucoll.harness.runtime.layer.layer import Layer
+from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE, explain_limit, lines_with_limits
+from emucoll.harness.runtime.layer.mounts import (
+    Namespace,
+    can_gain_right_to_mount,
+    gain_right_to_mount,
+)
+from emucoll.harness.runtime.layer.overlay import mounting_in_this_process, prepare_native_code
+from emucoll.harness.runtime.layer.places import direct_paths, mentioned_paths
+from emucoll.harness.runtime.layer.view import Confinement
+from emucoll.harness.runtime.layer.workspace import PARENT_VARIABLE, Workspace, explaining_errors
+from emucoll.harness.runtime.private_files.calls import LayerCalls, patch_files
+from emucoll.harness.runtime.private_files.unrestricted import UnrestrictedThread
+from emucoll.harness.runtime.processes import file_protection
+from emucoll.harness.runtime.processes.file_protection import SHARED_LAYER_VARIABLE
+from emucoll.loading import named_modules
+from emucoll.programs.modules import copy_modules_if_imported_by
+
+_HAS_THREADS = "this process has threads, which keep it from entering a user namespace"
+_USES_HOSTS = "a launcher may not work in a user namespace"
+
+
+class SharedLayer(NamedTuple):
+    """How the workers of a run open its layer."""
+
+    folder: str
+    below: str | None
+    direct: Pattern[str]
+    confinement: Confinement
+    namespace: tuple[str | None, str, str] | None
+    """The controller's descriptors, as paths in /proc."""
+
+    def join(self) -> None:
+        """Enter the namespace for good, if there is one."""
+        if self.namespace is not None:
+            user, mounts, root = self.namespace
+            opened = Namespace(
+                None if user is None else posix.open(user, os.O_RDONLY),
+                posix.open(mounts, os.O_RDONLY),
+                posix.open(root, os.O_RDONLY),
+            )
+            with closing(opened):
+                opened.join(os.getcwd())
+
+
+class _MountedLayer(ExitStack):
+    """A layer of this process alone. Closing it unmounts it."""
+
+    def __init__(self, workspace: Workspace) -> None:
+        super().__init__()
+        plan, direct = workspace.confinement, direct_paths(workspace.root, secrets.token_hex(8))
+        self.calls = LayerCalls(workspace.new_layer_folder(), workspace.kept, direct)
+        self.layer = layer = self.calls.layer
+        self.namespace: Namespace | None = None
+        if plan.has_namespace:
+            with explaining_errors(workspace.root):
+                self.namespace = self.enter_context(mounting_in_this_process(layer, plan))
+            plan = layer.confinement._replace(root="")  # the user's calls are made within it
+        layer.confine(plan)
+        self._unused = {folder: set(names) for folder, names, _ in os.walk(layer.tree)}
+
+    def is_used(self) -> bool:
+        """Return whether Python or native code has changed anything in it."""
+        try:
+            has_records = posix.stat(self.layer.journal.location).st_size > 0
+            return has_records or any(set(posix.listdir(f)) != n for f, n in self._unused.items())
+        except OSError:
+            return True
+
+
+class ProcessFiles:
+    """The layers of one process."""
+
+    def __init__(self, workspace: Workspace) -> None:
+        self.workspace = workspace
+        self.unrestricted: UnrestrictedThread | None = None
+        self.worker_calls: LayerCalls | None = None
+        """Those of a worker, which has the layer of its run for as long as it lives."""
+        self._mounted: _MountedLayer | None = None
+        self._is_from_dry_run = False
+        self._threads_inside: set[int] = set()
+
+    def confine(self, confinement: Confinement, folder: str) -> None:
+        """Confine this process for good, as far as that does not take mounts."""
+        for name, value in prepare_native_code(confinement, folder).items():
+            os.putenv(name, value)
+        if confinement.writable:
+            for bypass in confinement.bypasses:
+                with suppress(OSError):  # Landlock can allow only what exists
+                    os.makedirs(bypass, exist_ok=True)
+            self.unrestricted = UnrestrictedThread()
+            restrict_writes(confinement.writable)
+
+    @property
+    def calls(self) -> LayerCalls:
+        """The functions for files that the user's code has at present."""
+        return self.worker_calls or self._mount().calls
+
+    def _mount(self) -> _MountedLayer:
+        if self._mounted is None:
+            self._mounted = _MountedLayer(self.workspace)
+        return self._mounted
+
+    @property
+    def is_inside(self) -> bool:
+        """True while the calling thread runs the user's code."""
+        return self.worker_calls is not None or threading.get_ident() in self._threads_inside
+
+    @contextmanager
+    def inside(self) -> Iterator[None]:
+        """Let native code that the calling thread runs within the block see the layer."""
+        with ExitStack() as stack:
+            if not self.is_inside:
+                if (namespace := self._mount().namespace) is not None:
+                    before = stack.enter_context(closing(Namespace.of("thread-self")))
+                    stack.callback(before.join, working_folder := posix.getcwd())
+                    namespace.join(working_folder)
+                self._threads_inside.add(threading.get_ident())
+                stack.callback(self._threads_inside.remove, threading.get_ident())
+            yield
+
+    def begin(self, is_dry_run: bool = False, is_simulation: bool = False) -> None:
+        """Discard what earlier code has changed, unless that was the dry run of this simulation."""
+        goes_on = is_simulation and self._is_from_dry_run
+        if not goes_on and (layer := self.take_used_layer()) is not None:
+            remove_tree(layer.folder)
+        self._is_from_dry_run = is_dry_run
+
+    def take_used_layer(self) -> Layer | None:
+        """Unmount and return the present layer if it has been used. A new one takes its place."""
+        if (mounted := self._mounted) is None or not mounted.is_used():
+            return None
+        with self.inside():
+            gc.collect()  # finalizers may write, too
+            mounted.calls.flush_files()
+        self._mounted = None
+        mounted.close()
+        return mounted.layer
+
+    def repeat_import_if_used(self) -> None:
+        """Let each rank import the modules itself, if a subprocess of this import changed files."""
+        if self._mounted is not None and self._mounted.calls.started_by is not None:
+            tree = self._mounted.layer.tree
+            if any(names for _, _, names in os.walk(tree)):
+                copy_modules_if_imported_by(self._mounted.calls.started_by)
+
+    def close(self) -> None:
+        """Keep or discard the layers."""
+        mounted, self._mounted = self._mounted, None
+        if mounted is not None:
+            mounted.close()
+        if self.unrestricted is None:
+            self.workspace.close()
+        else:
+            self.unrestricted.call(self.workspace.close)
+
+
+_files: ProcessFiles | None = None
+
+
+def files_of_process() -> ProcessFiles | None:
+    """Return the files of this process, or None if it belongs to another program. The first call
+    confines it. Raises UsageError.
+    """
+    global _files
+    if _files is not None or (protection := file_protection.protection) is None:
+        return _files
+    files = ProcessFiles(Workspace(protection.keeps_changes))
+    if path := os.environ.get(SHARED_LAYER_VARIABLE):
+        shared: SharedLayer = pickle.loads(Path(path).read_bytes())
+        files.worker_calls = LayerCalls(shared.folder, shared.below, shared.direct)
+        files.worker_calls.layer.confine(shared.confinement)
+        files.confine(shared.confinement, shared.folder)
+    else:
+        atexit.register(_close_in, os.getpid(), files)
+        workspace = files.workspace
+        workspace.confine(paths_in_modules(), _obstacle_to_namespace(protection.uses_hosts))
+        os.environ[PARENT_VARIABLE] = workspace.folder
+        with explaining_errors(workspace.root):
+            if workspace.confinement.has_namespace:
+                gain_right_to_mount()
+            files.confine(workspace.confinement, workspace.folder)
+    patch_files(files)  # for good, since the code's finalizers and threads may run at any time
+    _files = files
+    return files
+
+
+def _close_in(pid: int, files: ProcessFiles) -> None:
+    if os.getpid() == pid:  # and not in a fork
+        files.close()
+
+
+def _obstacle_to_namespace(uses_hosts: bool) -> str | None:
+    if not can_gain_right_to_mount():
+        return _HAS_THREADS
+    return _USES_HOSTS if uses_hosts and os.geteuid() != 0 else None
+
+
+def paths_in_modules() -> list[str]:
+    """Return the paths that the user's modules may mean. They have not been imported yet."""
+    paths = []
+    for name in (module.replace(".", "/") for module in named_modules()):
+        files = (
+            Path(f, n) for f in (".", *sys.path) for n in (f"{name}.py", f"{name}/__init__.py")
+        )
+        with suppress(OSError, SyntaxError, ValueError, StopIteration):
+            paths += mentioned_paths(ast.parse(next(filter(Path.exists, files)).read_bytes()), ())
+    return paths
+
+
+@contextmanager
+def outside_of_run(is_dry_run: bool) -> Iterator[None]:
+    """Enclose an import or a dry run. See `emucoll.private_files`."""
+    files = files_of_process()
+    assert files is not None
+    if not files.is_inside:
+        files.begin(is_dry_run)
+    try:
+        with files.inside():
+            yield
+            files.repeat_import_if_used()
+    except UsageError as error:
+        lines = lines_with_limits(str(error))
+        if limit := explain_limit(lines, files.workspace.confinement, has_failed=True):
+            error.args = (f"{error}\n{limit} {OVERLAY_ADVICE}",)
+        raise
