@@ -1,5 +1,6 @@
 """Commands that run another one as an ordinary user, or where namespaces are forbidden."""
 
+import ctypes
 import os
 import subprocess
 from pathlib import Path
@@ -31,3 +32,9 @@ def require_overlays(folder: Path) -> None:
         subprocess.run(command, cwd=folder, check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError):
         pytest.skip("this machine does not let a user mount an overlay")
+
+
+def require_landlock() -> None:
+    """Skip a test unless the kernel has the second version of Landlock."""
+    if ctypes.CDLL(None).syscall(444, None, ctypes.c_size_t(0), 1) < 2:
+        pytest.skip("this kernel has no Landlock")

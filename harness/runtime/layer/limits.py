@@ -92,6 +92,6 @@ def find_full_disk(layer_folder: str) -> str | None:
     """Return a sentence if a layer has no room left, which a program need not say when it fails."""
     with suppress(OSError):
         disk = os.statvfs(layer_folder)
-        if disk.f_bavail * disk.f_frsize < _FULL_BYTES:
+        if disk.f_blocks and disk.f_bavail * disk.f_frsize < _FULL_BYTES:
             return f"Your code's changes to files did not fit into their private layer. {_FULL}"
     return None

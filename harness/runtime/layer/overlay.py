@@ -21,7 +21,13 @@ from emucoll.harness.runtime.layer import mounts
 from emucoll.harness.runtime.layer.changes import find_changes
 from emucoll.harness.runtime.layer.copying import make_folders, remove_tree
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, Namespace, Overlay, is_within_any
+from emucoll.harness.runtime.layer.mounts import (
+    REAL_MOUNT,
+    Namespace,
+    Overlay,
+    is_within,
+    is_within_any,
+)
 from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX
 from emucoll.harness.runtime.layer.opens import READ, triggered_watches, watch_opens, watching_opens
 from emucoll.harness.runtime.layer.places import (
@@ -285,16 +291,17 @@ def is_incidental(layer: Layer, path: str) -> bool:
 def settle(layer: Layer, plan: Confinement) -> None:
     """Leave a tree as the layer alone would have made it."""
     with suppress(OSError):  # the layer was removed, which its command reports
-        noted = {record.path for record in layer.journal.records() if record.kind == "change"}
+        records = layer.journal.records()
+        noted = {record.path for record in records if record.kind in ("change", "append")}
         for name in os.listdir(layer.tree):
-            _settle_path(layer, f"/{name}")
+            _settle_path(layer, f"/{name}", noted)
         # An unused upper folder would bring back a real one that another program has removed.
         for folder in sorted(with_parents(plan.folders + plan.foreign) - noted - {"/"})[::-1]:
             with suppress(OSError):
                 os.rmdir(layer.tree + folder)
 
 
-def _settle_path(layer: Layer, path: str) -> None:
+def _settle_path(layer: Layer, path: str, noted: set[str]) -> None:
     location = layer.tree + path
     status = os.lstat(location)
     if stat.S_ISDIR(status.st_mode):
@@ -308,7 +315,7 @@ def _settle_path(layer: Layer, path: str) -> None:
     elif stat.S_ISDIR(status.st_mode):
         for name in os.listdir(location):
             with suppress(OSError):  # on a full disk, the other paths still have to be settled
-                _settle_path(layer, f"{path}/{name}")
+                _settle_path(layer, f"{path}/{name}", noted)
         if opacity == OPAQUE:
             layer.cover(location, layer.before.at(path))
         _remove_kernels_attributes(location)
@@ -318,8 +325,16 @@ def _settle_path(layer: Layer, path: str) -> None:
             os.symlink(MOVED_FROM + content, location)
     elif stat.S_ISREG(status.st_mode):
         _remove_kernels_attributes(location)
+        if _is_native_cache_entry(layer, path, noted):
+            _release(layer, path)
     else:  # a socket or a pipe, whose process has ended
         os.unlink(location)
+
+
+def _is_native_cache_entry(layer: Layer, path: str, noted: set[str]) -> bool:
+    """Libraries also fill their caches with native code, which claims no entry."""
+    caches = (cache for cache in layer.confinement.caches if not is_within(os.getcwd(), cache))
+    return is_within_any(path, caches) and not (os.path.lexists(path) or is_within_any(path, noted))
 
 
 def _remove_kernels_attributes(location: str) -> None:

@@ -9,12 +9,14 @@ All of this is in the state folder, where no real job searches for a checkpoint:
 import fcntl
 import hashlib
 import os
+import pickle
 import re
 import socket
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
+from pathlib import Path
 
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import name_some
@@ -45,7 +47,7 @@ from emucoll.harness.spec.options.remarks import remark
 
 DISCARD_VARIABLE = "_EMUCOLL_DISCARD_FILES"
 """Tells the runs of a check to start from the real files alone, and to leave nothing."""
-PARENT_VARIABLE = "_EMUCOLL_LAYERS"
+_PARENT_VARIABLE = "_EMUCOLL_LAYERS"
 """Names the folder of a command for its other processes, which may be killed and leave theirs."""
 _current: ContextVar["Workspace | None"] = ContextVar("workspace", default=None)
 
@@ -66,6 +68,7 @@ class Workspace:
         self.kept: str | None = None
         """The folder of the layer from which this command's layers start."""
         self.confinement = Confinement()
+        self._parent = ""
         self._chosen_for: object = None
         self._unusable_state: str | None = None
         self._to_keep: Layer | None = None
@@ -82,9 +85,7 @@ class Workspace:
         if self._chosen_for == paths:
             return
         with explaining_errors(self.root):
-            trials = self.new_folder()
-            self.confinement = plan_confinement(paths, direct_folders(self.root), trials, obstacle)
-            remove_tree(trials)
+            self.confinement = self._plan(paths, obstacle)
         self._chosen_for = paths
         if not self.confinement.guards_files:
             cause = self.confinement.obstacle
@@ -92,11 +93,24 @@ class Workspace:
             self.warn(text, NOT_CONFINED)
             remark(text, NOT_CONFINED, is_urgent=True)
 
-    def warn_if_read_only(self, paths: Sequence[str] = ()) -> None:
-        """Warn if native code cannot write in the working folder, or at one of these paths."""
-        folders = [os.getcwd(), *without_system_paths(paths)]
-        if sentence := explain_read_only(folders, self.confinement):
-            self.warn(sentence, READ_ONLY)
+    def _plan(self, paths: Sequence[str], obstacle: str | None) -> Confinement:
+        """The many processes of a check or a profile share a plan, which takes long to make."""
+        bypasses = direct_folders(self.root)
+        key = hashlib.sha256(ascii([os.getcwd(), paths, bypasses, obstacle]).encode()).hexdigest()
+        saved = Path(self._parent or self.folder, key)
+        if saved.exists():
+            earlier: Confinement = pickle.loads(saved.read_bytes())
+            return earlier
+        trials = self.new_folder()
+        plan = plan_confinement(paths, bypasses, trials, obstacle)
+        Path(trials, key).write_bytes(pickle.dumps(plan))
+        Path(trials, key).replace(saved)
+        remove_tree(trials)
+        return plan
+
+    def include_other_processes(self) -> None:
+        """Let the processes that this one starts put their layers into the command's folder."""
+        os.environ[_PARENT_VARIABLE] = self._parent or self.folder
 
     @contextmanager
     def watching(self, paths: Sequence[str], mentioned: Sequence[str] = ()) -> Iterator[None]:
@@ -104,7 +118,9 @@ class Workspace:
         native code is not confined, warn of the real files that change meanwhile.
         """
         self.confine([*paths, *mentioned])
-        self.warn_if_read_only(paths)
+        folders = [os.getcwd(), *without_system_paths(paths)]
+        if sentence := explain_read_only(folders, self.confinement):
+            self.warn(sentence, READ_ONLY)
         watch = FileWatch(() if self.confinement.guards_files else paths)
         try:
             yield
@@ -166,9 +182,8 @@ class Workspace:
                 )
 
     def _open(self) -> None:
-        parent = os.environ.get(PARENT_VARIABLE, "")
-        if os.path.isdir(parent) and not self.keeps:
-            self.root = parent.partition("/running/")[0]
+        if os.path.isdir(parent := os.environ.get(_PARENT_VARIABLE, "")) and not self.keeps:
+            self._parent, self.root = parent, os.path.dirname(os.path.dirname(parent))
             self.folder = tempfile.mkdtemp(dir=parent)
             self._cleanup.callback(remove_tree, self.folder)
             return

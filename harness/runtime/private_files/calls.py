@@ -17,7 +17,9 @@ from contextlib import AbstractContextManager, suppress
 from functools import partial
 from importlib.machinery import SourceFileLoader
 from io import FileIO
+from pathlib import PurePath
 from re import Pattern
+from time import monotonic
 from types import FrameType, ModuleType
 from typing import Any, Protocol
 
@@ -41,6 +43,8 @@ _MAX_COPY_BYTES = 1 << 26
 _FICLONE = 0x40049409
 """From linux/fs.h. `fcntl` has it only since Python 3.12."""
 _LOCK_POLL_S = 0.1
+_UNLAYERED_FOR_S = 0.05
+"""Code that polls a file may notice this much later that another program has replaced it."""
 _real_flock = fcntl.flock
 _NEVER_REFUSED = (
     os.write,
@@ -65,6 +69,8 @@ class LayerCalls:
         self.started_by: FrameType | None = None
         """The user's code that has last started another program outside of a rank."""
         self._has_started_program = False
+        self._moment: object = None
+        self._unlayered: dict[str, bool] = {}
         self._calls = interception.Calls(self.layer)
         self._functions_of_os = interception.functions_of_os(self._calls)
         self._lock_holders: dict[int, EmulatedProcess] = {}
@@ -79,12 +85,31 @@ class LayerCalls:
             with suppress(OSError, ValueError):  # the disk is full, or it has been closed
                 file.flush()
 
+    def _is_unlayered(self, path: object) -> bool:
+        """Return whether the kernel finds at a path what the layer shows there. The answer holds
+        for a moment, since 100,000 ranks may read one file, and the layer is ten times as slow.
+        """
+        if not isinstance(path, str | PurePath):
+            return False
+        moment = self.layer.version(), monotonic() // _UNLAYERED_FOR_S
+        if moment != self._moment:
+            self._moment, self._unlayered = moment, {}
+        if (name := str(path)) not in self._unlayered:
+            shown = _identity_of(partial(self.layer.locate, name))
+            self._unlayered[name] = shown == _identity_of(lambda: name)
+        return self._unlayered[name]
+
     def call_os(self, original: Any, /, *arguments: Any, **keywords: Any) -> Any:
         """Call a function of `os` that takes a path."""
+        if original is posix.stat and not keywords and self._is_unlayered(*arguments):
+            return original(*arguments)
         return self._functions_of_os[original.__name__](*arguments, **keywords)
 
     def open(self, original: Any, /, file: Any, *arguments: Any, **keywords: Any) -> Any:
         """Open a file object."""
+        mode = arguments[0] if arguments else keywords.get("mode", "r")
+        if mode in ("r", "rb", "rt") and self._is_unlayered(file):
+            return original(file, *arguments, **keywords)
         # The program's own opener calls `os.open`. As a positional argument, it is the last.
         if len(arguments) < 7 and keywords.get("opener") is None:
             keywords["opener"] = partial(self._functions_of_os["open"], mode=0o666)
@@ -267,6 +292,14 @@ class LayerCalls:
     def locate_for_writing(self, _original: Any, path: str) -> str:
         """Return where native code has to write a file."""
         return self.layer.locate_for_writing(path)
+
+
+def _identity_of(locate: Callable[[], str]) -> object:
+    try:
+        status = posix.stat(locate())
+    except OSError as error:
+        return error.errno
+    return status.st_dev, status.st_ino
 
 
 def _read_for_copy(descriptor: int, count: int, offset: int | None) -> bytes:

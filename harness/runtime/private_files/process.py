@@ -35,7 +35,7 @@ from emucoll.harness.runtime.layer.mounts import (
 from emucoll.harness.runtime.layer.overlay import mounting_in_this_process, prepare_native_code
 from emucoll.harness.runtime.layer.places import direct_paths, mentioned_paths
 from emucoll.harness.runtime.layer.view import Confinement
-from emucoll.harness.runtime.layer.workspace import PARENT_VARIABLE, Workspace, explaining_errors
+from emucoll.harness.runtime.layer.workspace import Workspace, explaining_errors
 from emucoll.harness.runtime.private_files.calls import LayerCalls, patch_files
 from emucoll.harness.runtime.private_files.unrestricted import UnrestrictedThread
 from emucoll.harness.runtime.processes import file_protection
@@ -202,7 +202,10 @@ def files_of_process() -> ProcessFiles | None:
         atexit.register(_close_in, os.getpid(), files)
         workspace = files.workspace
         workspace.confine(paths_in_modules(), _obstacle_to_namespace(protection.uses_hosts))
-        os.environ[PARENT_VARIABLE] = workspace.folder
+        workspace.include_other_processes()
+        if workspace.confinement.writable:  # Landlock can allow only the folders that exist
+            caches = tuple(filter(os.path.isdir, workspace.confinement.caches))
+            workspace.confinement = workspace.confinement._replace(caches=caches)
         with explaining_errors(workspace.root):
             if workspace.confinement.has_namespace:
                 gain_right_to_mount()

@@ -65,6 +65,7 @@ def preload_modules(for_programs: bool = True) -> None:
         importlib.import_module(module)
     if for_programs:
         importlib.import_module("emucoll.harness.runtime.ranks.program")
+        importlib.import_module("emucoll.harness.runtime.private_files.process")
 
 
 def serve(control: socket.socket) -> NoReturn:

@@ -63,6 +63,7 @@ _PRELOADED = (
     "emucoll.harness.runtime.simulation.simulator",
     "emucoll.harness.runtime.simulation.run",
     "emucoll.harness.runtime.repeat",
+    "emucoll.harness.runtime.private_files.runs",
     "emucoll.harness.runtime.report.build",
     "emucoll.harness.runtime.report.emulated",
     "emucoll.harness.runtime.tcp.driver_choice",

@@ -1,8 +1,10 @@
+from functools import partialmethod
 from pathlib import Path
 
 import pytest
 
-from tests.namespaces import require_overlays
+from emucoll.harness.runtime.layer.workspace import Workspace
+from tests.namespaces import require_landlock, require_overlays
 
 
 @pytest.fixture(autouse=True)
@@ -26,7 +28,20 @@ def confined(tmp_path: Path) -> None:
     require_overlays(tmp_path)
 
 
-@pytest.fixture(params=["unconfined", pytest.param("confined", marks=pytest.mark.ci)])
+@pytest.fixture
+def landlocked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The command has a reason to mount nothing, and the kernel has Landlock."""
+    require_landlock()
+    monkeypatch.setattr(Workspace, "confine", partialmethod(Workspace.confine, obstacle="a test"))
+
+
+@pytest.fixture(
+    params=[
+        "landlocked",
+        pytest.param("confined", marks=pytest.mark.ci),
+        pytest.param("unconfined", marks=pytest.mark.full),
+    ]
+)
 def either_way(request: pytest.FixtureRequest) -> str:
     """What Python does with files does not depend on overlays."""
     request.getfixturevalue(request.param)

@@ -10,9 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.runtime.layer.landlock import restrict_writes
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.mounts import Namespace
-from emucoll.harness.runtime.layer.overlay import confining, protect_from_kept_changes
+from emucoll.harness.runtime.layer.overlay import (
+    confining,
+    prepare_native_code,
+    protect_from_kept_changes,
+)
 from emucoll.harness.runtime.layer.places import direct_paths
 from emucoll.harness.runtime.layer.workspace import Workspace, private_files
 from tests.cli.command import CHECKOUT
@@ -20,14 +25,12 @@ from tests.cli.command import CHECKOUT
 PRELUDE = """\
 import glob, json, os, re, shutil, subprocess, sys
 from emucoll.harness.runtime.layer import interception
-from emucoll.harness.runtime.layer.checkpoints import RealFiles, read_written
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.view import Confinement
-own, below, home, direct = sys.argv[1:]
+own, below, direct = sys.argv[1:]
 layer = Layer(own, below or None, re.compile(direct))
 layer.confine(Confinement(*json.loads(os.environ["CONFINEMENT"])))
-real = RealFiles(read_written(home), os.getcwd())
-interception.install(layer, real.is_far_from_checkpoints)
+interception.install(layer)
 def write(path, text="emulated", mode="w"):
     os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
     with open(path, mode) as file:
@@ -45,7 +48,7 @@ def list_folder(path):
 
 def warnings_of(files: Workspace) -> list[RunWarning]:
     """Return all warnings but the one that every command without overlays has."""
-    return [warning for warning in files.warnings if warning.code != "not-confined"]
+    return [w for w in files.warnings if w.code not in ("not-confined", "read-only")]
 
 
 def make(*paths: str) -> None:
@@ -72,25 +75,30 @@ def contents(top: Path = Path()) -> dict[str, object]:
 def options_for_child(layer: Layer, namespace: Namespace | None) -> dict[str, Any]:
     """Return the options of `subprocess` with which a child joins the overlays of a layer."""
     confinement = json.dumps(layer.confinement._replace(root=""))
-    join = None if namespace is None else partial(namespace.join, os.getcwd())
-    return {"env": os.environ | {"CONFINEMENT": confinement}, "preexec_fn": join}
+    variables = prepare_native_code(layer.confinement, layer.folder) | {"CONFINEMENT": confinement}
+    confine = None if namespace is None else partial(namespace.join, os.getcwd())
+    if layer.confinement.writable:
+        confine = partial(restrict_writes, layer.confinement.writable)
+    return {"env": os.environ | variables, "preexec_fn": confine}
 
 
 def run_in(files: Workspace, code: str, *mentioned: str) -> None:
     """Make one run of a command."""
     with files.watching([os.getcwd()], mentioned):
-        layer = files.new_layer(direct := direct_paths(files.root, "no-mark"))
-        arguments = layer.folder, files.kept or "", files.home, direct.pattern
+        direct = direct_paths(files.root, "no-mark")
+        layer = Layer(files.new_layer_folder(), files.kept, direct)
+        arguments = layer.folder, files.kept or "", direct.pattern
         program = PRELUDE + textwrap.dedent(code)
         with confining(layer, files.confinement) as namespace:
             protect_from_kept_changes(layer)
             options = options_for_child(layer, namespace)
             subprocess.run([sys.executable, "-c", program, *arguments], check=True, **options)
+        files.finish(layer)
 
 
 def run(code: str, *mentioned: str) -> Workspace:
     """Make a command with a single run."""
-    with private_files(keeps_apart=True) as files:
+    with private_files(keeps=True) as files:
         run_in(files, code, *mentioned)
     return files
 

@@ -16,7 +16,9 @@ from types import ModuleType
 
 from emucoll.harness.runtime.layer import interception
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.simulation.program_files import patch_files
+from emucoll.harness.runtime.layer.workspace import Workspace
+from emucoll.harness.runtime.private_files.calls import patch_files
+from emucoll.harness.runtime.private_files.process import ProcessFiles
 
 NOT_IMPORTED = {"__main__", "antigravity", "idlelib", "test", "tests", "this", "turtledemo"}
 """Importing these would start a program, or print something."""
@@ -70,7 +72,7 @@ if __name__ == "__main__":
         interception.install(layer)
     else:
         del originals[id(posix.chdir)]  # the emulation of a process refuses it
-        patches = patch_files()
+        patches = patch_files(ProcessFiles(Workspace()))
     for way, value in reachable_from_standard_library():
         if id(value) in originals:
             print(f"{originals[id(value)]} in {way}")

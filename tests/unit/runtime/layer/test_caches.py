@@ -9,7 +9,7 @@ import pytest
 from emucoll import code_cache
 from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE
-from tests.namespaces import AS_ORDINARY_USER, require_overlays, with_mounts
+from tests.namespaces import AS_ORDINARY_USER, WITHOUT_NAMESPACES, require_overlays, with_mounts
 from tests.unit.runtime.layer.folders import contents, make, run, run_command, shell, warnings_of
 
 pytestmark = pytest.mark.ci
@@ -22,6 +22,7 @@ PREFIXES = {
     "overlay": (),
     "ordinary user": AS_ORDINARY_USER,
     "no overlay": with_mounts("mkdir -p ../state && mount -t ramfs none ../state"),
+    "landlock": WITHOUT_NAMESPACES,
     "unconfined": ("env", "EMUCOLL_CONFINE=off"),
 }
 HARM = """
@@ -122,7 +123,7 @@ def test_a_library_adds_to_its_cache_even_in_a_check_and_the_script_does_not(
     assert contents(cache) == {"known/blob": b"real", **added}
 
 
-@pytest.mark.parametrize("prefix", ["overlay", "ordinary user", "unconfined"], indirect=True)
+@pytest.mark.parametrize("prefix", ["overlay", "ordinary user", "landlock"], indirect=True)
 def test_a_library_shares_its_new_files_with_native_code(
     prefix: tuple[str, ...], cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.limits import explain_limit, lines_with_limits
 from emucoll.harness.runtime.layer.overlay import confining
 from emucoll.harness.runtime.layer.view import Confinement
@@ -90,7 +91,7 @@ def test_libraries_fill_their_caches_in_the_home_directory(
     monkeypatch.setenv("HOME", str(outside))
     for name in ("XDG_CACHE_HOME", "HF_HOME"):
         monkeypatch.delenv(name, raising=False)
-    caches = [".triton", ".cache/huggingface/hub", *[".cache/other"] * has_overlay]
+    caches = [".triton", ".cache/huggingface/hub"]
     code = "".join(shell(f"mkdir -p ~/{cache} && printf new > ~/{cache}/a") for cache in caches)
     prefix = () if has_overlay else with_mounts("mkdir ../state && mount -t ramfs none ../state")
     run_command(prefix, f"run({code!r})")
@@ -197,7 +198,8 @@ def test_a_mount_that_arrives_during_the_run_is_out_of_reach(outside: Path) -> N
     (outside / "late").mkdir()
     command = f"""
         with private_files() as files, files.watching([os.getcwd()]):
-            with confining(layer := files.new_layer(), files.confinement) as namespace:
+            layer = Layer(files.new_layer_folder())
+            with confining(layer, files.confinement) as namespace:
                 subprocess.run("mount --bind {outside}/real {outside}/late", shell=True, check=True)
                 harm = "rm -f {outside}/late/file"
                 subprocess.run(harm, shell=True, **options_for_child(layer, namespace))
@@ -233,11 +235,11 @@ def test_unreadable_and_foreign_folders_stop_neither_the_run_nor_python(outside:
 @pytest.mark.parametrize("when", ["before the run", "during the run"])
 def test_a_covered_folder_that_another_program_removes_stays_away(when: str) -> None:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        with private_files(keeps_apart=True) as files, files.watching([os.getcwd()], [folder]):
+        with private_files(keeps=True) as files, files.watching([os.getcwd()], [folder]):
             assert folder in files.confinement.folders
             if when == "before the run":
                 os.rmdir(folder)
-            with confining(files.new_layer(), files.confinement):
+            with confining(Layer(files.new_layer_folder()), files.confinement):
                 shutil.rmtree(folder, ignore_errors=True)
         assert not os.path.exists(folder)
 

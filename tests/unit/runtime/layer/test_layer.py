@@ -9,10 +9,9 @@ from typing import Any
 
 import pytest
 
-from emucoll.harness.runtime.layer.checkpoints import RealFiles
+from emucoll.harness.runtime.layer.changes import move_changes
 from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.layer.outputs import apply_to_layer, fetch_renamed, find_changes
 from emucoll.harness.runtime.layer.overlay import confining
 from emucoll.harness.runtime.layer.view import Confinement
 from tests.unit.runtime.layer.folders import contents, make, options_for_child, run
@@ -49,7 +48,9 @@ def test_random_operations_observe_what_the_kernel_shows(
     an overlay, some operations go straight to the kernel, as those of native code do.
     """
     plan = Confinement((str(job),), (("/", "a test"),), bypasses=(str(job.parent),))
-    if either_way == "unconfined":
+    if either_way == "landlocked":
+        plan = Confinement(writable=tuple(str(job.with_name(f"layer{n}")) for n in range(3)))
+    elif either_way == "unconfined":
         plan = Confinement()
     os.mkdir(WORK)
     os.chdir(WORK)
@@ -64,11 +65,7 @@ def test_random_operations_observe_what_the_kernel_shows(
         with confining(layer, plan) as namespace:
             observed = observe(job, name, count, layer, kept, **options_for_child(layer, namespace))
         assert observed == observe(twin, name, count)
-        changes = find_changes(layer)
-        for change in changes:
-            fetch_renamed(layer, change, RealFiles({}, str(job)))
-        for change in changes:
-            apply_to_layer(layer, change, kept)
+        move_changes(layer, kept)
     assert observe(job, "end", 0, kept) == observe(twin, "end", 0)
     assert (contents(job), {path: path.lstat().st_mtime_ns for path in job.rglob("*")}) == before
 
@@ -101,9 +98,8 @@ def test_no_large_file_is_copied(job: Path) -> None:
                 assert "does not copy" in str(error)
     """)
     assert sum(path.lstat().st_blocks * 512 for path in job.parent.rglob("*")) < 1 << 20
-    with open("train.log", "rb") as log:
-        assert (log.read(4), log.seek(size), log.read()) == (b"real", size, b"one more line")
-    assert files.changes and files.changes.not_applied == ["ck", "old"]
+    assert os.path.getsize("train.log") == size
+    assert files.changes and files.changes.not_applied == ["ck", "old", "train.log"]
 
 
 def test_processes_that_share_a_layer_lose_no_line_and_agree_on_one_lock() -> None:
@@ -119,9 +115,9 @@ def test_processes_that_share_a_layer_lose_no_line_and_agree_on_one_lock() -> No
                     os._exit(0)
         for _ in range(8):
             os.wait()
+        assert sorted(read("all.log").split()) == [*"01234567", "real"]
+        assert read("winners.log") == "one"
     """)
-    assert sorted(Path("all.log").read_text().split()) == [*"01234567", "real"]
-    assert Path("winners.log").read_text() == "one"
 
 
 def test_a_process_that_starts_late_sees_each_change_at_its_time() -> None:
@@ -143,7 +139,7 @@ def test_a_process_that_starts_late_sees_each_change_at_its_time() -> None:
 
 def test_other_programs_and_imports_find_new_files() -> None:
     run("""
-        import ctypes, importlib
+        import importlib
         write("out/config.txt", "settings")
         write("generated.py", "VALUE = 7")
         assert subprocess.check_output(["cat", "out/config.txt"]) == b"settings"
@@ -153,10 +149,9 @@ def test_other_programs_and_imports_find_new_files() -> None:
         sys.dont_write_bytecode = True
         importlib.invalidate_caches()
         assert importlib.import_module("generated").VALUE == 7
-        assert ctypes.CDLL(None).creat(b"out/native", 0o644) > 0
+        assert list_folder("out") == ["config.txt", "generated.py", "status.txt"]
     """)
-    assert sorted(os.listdir("out")) == ["config.txt", "generated.py", "native", "status.txt"]
-    assert Path("out").stat().st_mode == Path().stat().st_mode
+    assert contents() == {}
 
 
 def test_a_folder_that_the_user_may_not_write_to_refuses_as_it_would(job: Path) -> None:

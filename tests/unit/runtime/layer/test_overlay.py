@@ -1,4 +1,4 @@
-"""Native code changes no real file beneath an overlay, and nothing is lost without one."""
+"""Native code changes no real file beneath an overlay, nor under Landlock."""
 
 import os
 import sqlite3
@@ -8,19 +8,22 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.results.script import describe_file_changes
+from emucoll.harness.results.files import describe_file_changes
 from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
-from emucoll.harness.runtime.layer.overlay import confining
-from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE, private_files
-from tests.namespaces import AS_ORDINARY_USER, WITHOUT_NAMESPACES, needs_root, with_mounts
+from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE
+from tests.namespaces import (
+    AS_ORDINARY_USER,
+    WITHOUT_NAMESPACES,
+    needs_root,
+    require_landlock,
+    with_mounts,
+)
 from tests.repositories import commit, git
 from tests.unit.runtime.layer.folders import (
     contents,
     make,
-    options_for_child,
     run,
     run_command,
-    run_in,
     shell,
     warnings_of,
 )
@@ -66,13 +69,14 @@ def test_a_child_process_changes_no_real_file_and_the_next_run_sees_its_changes(
 
 
 @with_overlays
-def test_the_ordinary_outputs_of_a_child_process_appear_without_traces_of_the_overlay() -> None:
-    make("train.log", "ck/5.pt")
+def test_the_outputs_of_a_child_process_are_kept_without_traces_of_the_overlay() -> None:
+    make("train.log")
     append = shell("printf ' child' >> train.log; mkdir plots; printf png > plots/loss.png")
     files = run(append + "write('train.log', ' script', 'a')")
-    expected = {"train.log": b"real child script", "plots/loss.png": b"png", "ck/5.pt": b"real"}
-    assert contents() == expected and files.changes and files.changes.kept_apart is None
-    assert not any(os.listxattr(path) for path in Path().rglob("*"))
+    assert contents() == {"train.log": b"real"} and files.changes and not files.changes.overwritten
+    kept = Path(f"{files.kept}/.emucoll-tree{os.getcwd()}")
+    assert contents(kept) == {"train.log": b"real child script", "plots/loss.png": b"png"}
+    assert not any(os.listxattr(path) for path in kept.rglob("*"))
 
 
 @with_overlays
@@ -177,38 +181,7 @@ def test_an_unfinished_journal_never_reaches_the_real_database(
         assert database.execute("select x from t").fetchall() == [(1,)]
 
 
-@with_overlays
-def test_a_child_process_adds_to_a_log_while_a_real_job_does() -> None:
-    Path("train.log").write_text("step 1\n")
-    with private_files() as files, files.watching([os.getcwd()]):
-        layer = files.new_layer()
-        with confining(layer, files.confinement) as namespace, open("train.log", "a") as real_log:
-            options = options_for_child(layer, namespace)
-            subprocess.run("echo step 7 >> train.log", shell=True, check=True, **options)
-            print("step 2", file=real_log)
-    assert Path("train.log").read_text() == "step 1\nstep 2\nstep 7\n"
-
-
-@without_overlays
-@pytest.mark.parametrize(
-    "move",
-    [
-        "subprocess.run(['mv', '../inbox/shard', 'data/shard'], check=True)",
-        "list_folder('../inbox'); os.system('mv ../inbox/* data/shard')",
-    ],
-)
-def test_a_file_that_is_moved_into_the_layer_from_elsewhere_is_not_discarded(
-    move: str, job: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    make("../inbox/shard")
-    monkeypatch.setenv(DISCARD_VARIABLE, "1")
-    said = " ".join(warning.text for warning in run(f"write('data/shard'); {move}").warnings)
-    (rescued,) = files_with(b"real", job.parent)
-    assert "inbox" in said and str(rescued).removesuffix(f"{job}/data/shard") in said
-
-
-@with_overlays
-def test_direct_folders_stay_real(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_direct_folders_stay_real(either_way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     make("shared/value")
     monkeypatch.setenv("EMUCOLL_DIRECT", "shared:new/cache")
     monkeypatch.setenv(DISCARD_VARIABLE, "1")
@@ -249,93 +222,58 @@ def test_python_can_change_the_files_of_another_owner_which_a_group_shares() -> 
         assert subprocess.check_output(["sh"], input=command) == b"emulatedreal"
     """
     run_command(AS_ORDINARY_USER, f"run({code!r})")
-    real = {"team/ck/latest": b"real", "team/ck/5.pt": b"real", "team/train.log": b"real+"}
+    real = {"team/ck/latest": b"real", "team/ck/5.pt": b"real", "team/train.log": b"real"}
     assert contents() == real
 
 
+@pytest.mark.sampled
 @with_overlays
-def test_where_namespaces_are_forbidden_one_sentence_says_so() -> None:
-    printed = run_command(WITHOUT_NAMESPACES, "print(*(w.text for w in run('pass').warnings))")
-    assert printed.startswith("Native code is not confined and can change your files, because this")
-    assert "To confine it, allow user namespaces" in printed
+@pytest.mark.parametrize("user", [(), AS_ORDINARY_USER], ids=["root", "ordinary"])
+@pytest.mark.parametrize("name", [name for name in HARMFUL if name != "mode"])
+def test_where_namespaces_are_forbidden_the_files_are_read_only_for_native_code(
+    name: str, user: tuple[str, ...], job: Path
+) -> None:
+    require_landlock()
+    make("ck/5/weights", "notes", "../storage/ck/weights")
+    os.symlink("../storage/ck", "elsewhere")
+    before = contents(), contents(job.parent / "storage")
+    code = shell(f"! ({HARMFUL[name]}) 2> /dev/null && rm $(mktemp)")
+    printed = run_command((*WITHOUT_NAMESPACES, *user), f"print(*run({code!r}).warnings)")
+    assert (contents(), contents(job.parent / "storage")) == before
+    assert f"{job} is read-only for native code" in printed and "Allow user namespaces" in printed
+
+
+@without_overlays
+def test_unconfined_code_is_announced_before_it_starts(capfd: pytest.CaptureFixture[str]) -> None:
+    run("print('started', file=sys.stderr)")
+    said = capfd.readouterr().err
+    assert said.startswith("WARNING not-confined: Native code") and said.endswith("\nstarted\n")
 
 
 ROTATIONS = {
     "rename": "os.replace('out/last', 'out/previous')",
     "rename the folder": "os.rename('out', 'out.old'); os.mkdir('out')",
     "rename over a backup": "os.replace('out/last', 'out/backup')",
-    "copy": "read('out/last'); shutil.copy('out/last', 'out/previous')",
+    "copy": "shutil.copy('out/last', 'out/previous')",
 }
 
 
-def files_with(text: bytes, top: Path) -> list[Path]:
-    return [path for path in top.rglob("*") if path.is_file() and path.read_bytes() == text]
-
-
 @pytest.mark.sampled
 @without_overlays
-@pytest.mark.parametrize("is_check", [False, True])
 @pytest.mark.parametrize("name", ROTATIONS)
-def test_the_backup_survives_if_unconfined_code_overwrites_the_real_file(
-    name: str, is_check: bool, job: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_run_keeps_the_backup_if_unconfined_code_overwrites_the_real_file(name: str) -> None:
     make("out/backup")
     Path("out/last").write_text("weights")
-    monkeypatch.setenv(DISCARD_VARIABLE, "1" * is_check)
     files = run(ROTATIONS[name] + "\n" + shell("echo emulated > out/last"))
-    said = " ".join(warning.text for warning in files.warnings)
-    rescued = [path for path in files_with(b"weights", job.parent) if "kept-apart" not in str(path)]
-    assert len(rescued) == 1 and "out/last changed during the run" in said
-    place = rescued[0].relative_to(job) if rescued[0].is_relative_to(job) else "/files/rescued-"
-    assert str(place) in said and Path("out/backup").read_text() == "real"
+    assert b"weights" in contents(Path(str(files.kept))).values()
     assert files.changes and files.changes.changed_for_real == ["out/last"]
-    assert "as they were" not in said + " ".join(describe_file_changes(files.changes))
-
-
-@without_overlays
-def test_a_renamed_log_is_rescued_too() -> None:
-    make("train.log")
-    run("os.rename('train.log', 'old.log')\n" + shell("printf emulated > train.log"))
-    assert contents() == {"train.log": b"emulated", "old.log": b"real"}
-
-
-@without_overlays
-def test_the_next_command_rescues_the_backup_of_a_killed_one() -> None:
-    make("out/last")
-    code = ROTATIONS["rename"] + "\n" + shell("printf emulated > out/last")
-    run_command((), f"run({code!r} + 'os.kill(os.getppid(), 9)')", check=False)
-    (warning,) = warnings_of(run("pass"))
-    assert "out/last held is now in out/previous" in warning.text
-    assert contents() == {"out/last": b"emulated", "out/previous": b"real"}
-
-
-@without_overlays
-def test_no_copy_outlasts_a_command_that_harmed_nothing(job: Path) -> None:
-    make("out/last")
-    with private_files() as files:
-        run_in(files, ROTATIONS["rename"])
-    assert files_with(b"real", job.parent) == [job / "out/last"]
+    assert "as they were" not in " ".join(describe_file_changes(files.changes))
 
 
 @pytest.mark.sampled
 @without_overlays
-@pytest.mark.parametrize(
-    ("command", "code", "named"),
-    [
-        ("rm ck/5/model.pt", "checkpoint-changed", "ck/5/model.pt"),
-        ("echo >> ck/5/state.json", "checkpoint-changed", "ck/5/state.json"),
-        ("cp ck/5/model.pt ck/5/model-2.pt", "checkpoint-changed", "ck/5/model-2.pt"),
-        ("echo >> unusual", "checkpoint-changed", "unusual"),
-        ("echo >> study.db", "checkpoint-changed", "study.db"),
-        ("echo >> ck/5/train.log", "real-files-changed", "ck/5/train.log"),
-        ("chmod 600 notes.txt", "real-files-changed", "notes.txt"),
-        ("rm train.py", "real-files-changed", "train.py"),
-    ],
-)
-def test_every_file_that_unconfined_code_changes_is_reported(
-    command: str, code: str, named: str
-) -> None:
-    make("ck/5/model.pt", "ck/5/state.json", "ck/5/train.log", "unusual", "study.db")
-    make("notes.txt", "train.py")
-    warnings = warnings_of(run(f"read('unusual'); os.system({command!r})"))
-    assert [(warning.code, warning.text.split()[0]) for warning in warnings] == [(code, named)]
+@pytest.mark.parametrize("command", ["rm ck/5/model.pt", "echo >> notes", "chmod 600 notes"])
+def test_every_file_that_unconfined_code_changes_is_reported(command: str) -> None:
+    make("ck/5/model.pt", "notes")
+    (warning,) = warnings_of(run(f"os.system({command!r})"))
+    assert (warning.code, warning.text.split()[0]) == ("real-files-changed", command.split()[-1])
