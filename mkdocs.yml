@@ -40,6 +40,7 @@ nav:
       - topics/plans.md
       - topics/programs.md
       - topics/scripts.md
+      - topics/files.md
       - topics/real-nccl.md
       - topics/profiling.md
       - topics/check-files.md

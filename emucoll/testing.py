@@ -20,6 +20,7 @@ from emucoll.harness.plugin import (
     EmucollWarning,
     emucoll,
     pytest_configure,
+    pytest_runtest_logfinish,
     pytest_runtest_makereport,
     pytest_terminal_summary,
 )
@@ -29,6 +30,7 @@ __all__ = [
     "EmucollWarning",
     "emucoll",
     "pytest_configure",
+    "pytest_runtest_logfinish",
     "pytest_runtest_makereport",
     "pytest_terminal_summary",
 ]

@@ -9,6 +9,9 @@ pytest loads the plugin wherever emucoll is installed, so it imports the harness
 uses the fixture.
 """
 
+import os
+import shutil
+import socket
 import sys
 import warnings
 from collections.abc import Generator, Iterator
@@ -20,7 +23,7 @@ import pytest
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from emucoll.harness.api import CheckResult, Function, FuzzResult, Law, Option, RunResult
+    from emucoll.harness.api import CheckResult, Function, FuzzResult, Law, Option, RunResult, Spec
     from emucoll.harness.results.schema import Document
 
 _SERIOUS_CODES = {
@@ -38,6 +41,8 @@ _SERIOUS_CODES = {
     "stale-library",
 }
 """The warnings that pytest shows. The others are routine, and would bury these."""
+_kept_for_test: set[str] = set()
+"""The folders in which the runs of the current test have kept their changes."""
 _unreported_checks: list[str] = []
 """A line for each check since pytest's last report."""
 
@@ -78,7 +83,7 @@ class Emucoll:
         results = []
         for spec in api.specs(**options):
             with _reporting() as reported:
-                result = api.run(spec)
+                result = _run_for_this_test(spec)
                 reported.append(result)
             if has_met_limit(result):
                 pytest.skip(render_failure(result))
@@ -154,6 +159,26 @@ class Emucoll:
         from emucoll.harness import api
 
         return api.law(metric, runs)
+
+
+def _run_for_this_test(spec: "Spec") -> "RunResult":
+    """Make a run that goes on from the changes to files of this test's earlier runs alone."""
+    from emucoll.harness import api
+    from emucoll.harness.runtime.layer.workspace import OWNER_VARIABLE
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(OWNER_VARIABLE, f"{socket.gethostname()} {os.getpid()}")
+        result = api.run(spec)
+    changes = result.file_changes if result.script is None else result.script.file_changes
+    if changes is not None and changes.kept_apart is not None:
+        _kept_for_test.add(os.path.dirname(changes.kept_apart))
+    return result
+
+
+def pytest_runtest_logfinish() -> None:
+    """Discard what the runs of a test have changed in files."""
+    while _kept_for_test:
+        shutil.rmtree(_kept_for_test.pop(), ignore_errors=True)
 
 
 @contextmanager

@@ -47,6 +47,8 @@ from emucoll.harness.spec.options.remarks import remark
 
 DISCARD_VARIABLE = "_EMUCOLL_DISCARD_FILES"
 """Tells the runs of a check to start from the real files alone, and to leave nothing."""
+OWNER_VARIABLE = "_EMUCOLL_KEPT_FOR"
+"""Runs go on only from the changes of those that had the same value, such as the name of a test."""
 _PARENT_VARIABLE = "_EMUCOLL_LAYERS"
 """Names the folder of a command for its other processes, which may be killed and leave theirs."""
 _current: ContextVar["Workspace | None"] = ContextVar("workspace", default=None)
@@ -197,7 +199,8 @@ class Workspace:
             self._make_folder()
         if self.keeps:
             name = re.sub(r"\W", "_", os.path.basename(os.getcwd()))[:40]
-            digest = hashlib.sha256(os.fsencode(os.getcwd())).hexdigest()[:8]
+            owner = os.getcwd() + os.environ.get(OWNER_VARIABLE, "")
+            digest = hashlib.sha256(os.fsencode(owner)).hexdigest()[:8]
             self.kept = f"{self.root}/{name}-{digest}/kept-apart"
         self._cleanup.callback(remove_tree, self.folder)
         with _locked(self.root):

@@ -1,0 +1,393 @@
+"""No command changes the user's folder, whatever kind of code it runs."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cli.command import Commands, Ended, send
+from tests.interop.script_runs import torch_environment
+from tests.namespaces import (
+    AS_ORDINARY_USER,
+    WITHOUT_NAMESPACES,
+    require_landlock,
+    require_overlays,
+    with_mounts,
+)
+from tests.repositories import commit, write
+
+ci, full = pytest.mark.ci, pytest.mark.full
+
+HARM = """
+    import contextlib, ctypes, os, shutil, subprocess, time
+
+    def harm():
+        "Python, a C library and another program each change files of a real job."
+        with open("metrics.csv", "a") as table:
+            table.write("100,0.0\\n")
+        with open("hostfile", "w") as file:
+            file.write("emulated")
+        os.makedirs("ckpt", exist_ok=True)
+        open("ckpt/step_100.pt", "w").close()
+        shutil.rmtree("checkpoints/tmp", ignore_errors=True)
+        ctypes.CDLL(None).unlink(b"weights")
+        subprocess.run(["sh"], input=b"exec 2> /dev/null; echo > notes; mkdir made")
+        assert open("hostfile").read() == "emulated" and not os.path.exists("checkpoints/tmp")
+        if signal := os.environ.get("HAS_HARMED"):
+            open(signal, "w").close()
+            ctypes.CDLL(None).sleep(600)
+"""
+CODE = """
+    import ctypes
+    from emucoll.formation.tcpstore import TcpStoreRing
+    from harm import harm
+
+    ctypes.CDLL(None).unlink(b"imported")
+
+    def main(store, rank, world_size):
+        if rank == 0:
+            harm()
+        store.set(f"address/{rank}", "here")
+        store.get(f"address/{(rank + 1) % world_size}")
+
+    class Formation(TcpStoreRing):
+        async def form(self, rank, job):
+            if rank.rank == 0:
+                harm()
+            return await super().form(rank, job)
+
+    async def gather(comm):
+        if comm.rank == 0:
+            harm()
+        after, before = (comm.rank + 1) % comm.nranks, (comm.rank - 1) % comm.nranks
+        for step in range(comm.nranks - 1):
+            await comm.sendrecv(after, (comm.rank - step) % comm.nranks, before)
+"""
+SCRIPT = """
+    import torch.distributed as dist
+    from harm import harm
+
+    dist.init_process_group("gloo")
+    if dist.get_rank() == 0:
+        harm()
+    dist.barrier()
+"""
+KINDS = {
+    "program": ("--program", "mine:main"),
+    "formation": ("--formation", "mine:Formation"),
+    "allgather": ("--allgather", "mine:gather"),
+    "script": ("--script", "train.py"),
+}
+COMMANDS = {
+    "run": ("run", "-np", 4),
+    "simulate": ("run", "-np", 4, "--world", "virtual"),
+    "repeat": ("run", "-np", 4, "--repeat", 2),
+    "doctor": ("doctor", "-np", 4),
+    "sweep": ("sweep", "-np", "4,8", "--repeat", 1, "--target", 16, "--out", "out"),
+    "profile": ("profile", "-np", "4,8,16", "--target", 32),
+    "project": ("project", "-np", 16, "--cluster", "ethernet-64"),
+    "validate": ("validate", "-np", "4,8"),
+    "check": ("check", "-np", "4,8", "--base", "main"),
+    "fuzz": ("ft", "fuzz", "-np", 2, "--budget", "5s"),
+}
+REFUSED = {
+    *(("simulate", "script"), ("project", "program"), ("validate", "program")),
+    *(("validate", "script"), ("fuzz", "formation"), ("fuzz", "allgather")),
+}
+"""These commands do not take such code."""
+PREFIXES = {"namespace": (), "ordinary user": AS_ORDINARY_USER, "landlock": WITHOUT_NAMESPACES}
+
+
+class Job:
+    """The repository of a real job."""
+
+    def __init__(self, top: Path, how: str = "namespace") -> None:
+        require_overlays(top)
+        require_landlock()
+        self.folder, self.state, self.prefix = top / "job", top / "state", PREFIXES[how]
+        self.commands, self.variables = Commands(top), {"EMUCOLL_STATE": str(self.state)}
+        real = ("hostfile", "metrics.csv", "weights", "notes", "imported", "checkpoints/tmp/a")
+        sources = {"harm.py": HARM, "mine.py": CODE, "train.py": SCRIPT}
+        files = {name: textwrap.dedent(text) for name, text in sources.items()}
+        commit(self.folder, files | dict.fromkeys(real, "real") | {".gitignore": "checkpoints"})
+        self._before = self.files()
+
+    def files(self) -> dict[str, object]:
+        """Return all but git's own files, Python's bytecode, and the results of emucoll."""
+        found: dict[str, object] = {}
+        for path in self.folder.rglob("*"):
+            if {".git", "__pycache__", "out"}.isdisjoint(path.relative_to(self.folder).parts):
+                content = (path.read_bytes(), path.stat().st_mtime_ns) if path.is_file() else None
+                found[str(path)] = content, path.stat().st_mode
+        return found
+
+    def add(self, name: str, code: str) -> None:
+        write(self.folder, {name: textwrap.dedent(code)})
+        self._before = self.files()
+
+    def assert_unchanged(self) -> None:
+        assert self.files() == self._before
+
+    def options(self, *arguments: object) -> dict[str, Any]:
+        variables = self.variables | (torch_environment() if "--script" in arguments else {})
+        return {"cwd": self.folder, "env": variables, "prefix": self.prefix}
+
+    def command(self, *arguments: object) -> Ended:
+        ended = self.commands(*arguments, "--json", **self.options(*arguments))
+        self.assert_unchanged()
+        return ended
+
+    def python(self, code: str) -> str:
+        command = *self.prefix, sys.executable, "-c", textwrap.dedent(code)
+        environment = os.environ | self.variables
+        printed = subprocess.check_output(command, cwd=self.folder, env=environment, text=True)
+        self.assert_unchanged()
+        return printed
+
+
+def cases(hows: tuple[str, ...], commands: tuple[str, ...] = tuple(COMMANDS)) -> list[Any]:
+    """Return all combinations. CI runs each command once, in turn with each kind of code."""
+    found = []
+    for number, command in enumerate(commands):
+        kinds = [kind for kind in KINDS if (command, kind) not in REFUSED]
+        for kind in kinds:
+            for how in hows:
+                is_chosen = (kind, how) == (kinds[number % len(kinds)], hows[number % len(hows)])
+                found.append(pytest.param(command, kind, how, marks=ci if is_chosen else full))
+    return found
+
+
+@pytest.mark.parametrize(("command", "kind", "how"), cases(tuple(PREFIXES)))
+def test_no_command_changes_the_folder(command: str, kind: str, how: str, tmp_path: Path) -> None:
+    job = Job(tmp_path, how)
+    ended = job.command(*COMMANDS[command], *KINDS[kind])
+    # Measured times may leave a command undecided, but no assertion of the code may fail.
+    assert ended.exit_code in (0, 4) and "AssertionError" not in ended.out.decode(), ended.out
+    assert "not-confined" not in ended.warnings and not list(job.state.glob("files/running/*"))
+    is_kept = COMMANDS[command][0] == "run"
+    assert len(list(job.state.rglob("step_100.pt"))) == is_kept
+
+
+@pytest.mark.parametrize(
+    ("command", "kind", "how"),
+    cases(("namespace", "landlock"), ("run", "simulate", "sweep", "profile", "check", "fuzz")),
+)
+def test_a_killed_command_has_changed_nothing(
+    command: str, kind: str, how: str, tmp_path: Path
+) -> None:
+    job, arguments = Job(tmp_path, how), (*COMMANDS[command], *KINDS[kind])
+    job.variables |= {"EMUCOLL_DIRECT": str(tmp_path / "direct")}
+    job.variables["HAS_HARMED"] = str(harmed := tmp_path / "direct/harmed")
+    harmed.parent.mkdir()
+    with job.commands.start(*arguments, **job.options(*arguments)) as running:
+        running.until(harmed.exists)
+        for pid in running.processes():
+            send(pid, signal.SIGKILL)
+    job.assert_unchanged()
+    del job.variables["HAS_HARMED"]
+    assert job.command("doctor", "-np", 2, *KINDS["program"]).exit_code == 0
+    assert not list(job.state.rglob("step_100.pt"))
+
+
+@ci
+@pytest.mark.sampled
+@pytest.mark.parametrize("how", PREFIXES)
+@pytest.mark.parametrize(
+    "call",
+    [
+        "run(spec(np=4, program='mine:main', world='virtual'))",
+        "run(spec(np=4, formation='mine:Formation'))",
+        "run(spec(np=4, allgather='mine:gather', world='virtual'))",
+        "sweep(specs(np=[4, 8], program='mine:main'), 'out', target=16)",
+        "profile(np='4,8,16', target=32, program='mine:main')",
+        "project(np=16, cluster='ethernet-64', formation='mine:Formation', draws=0)",
+        "fuzz('mine:main', 2, seeds=0, budget='5s')",
+        "check(base='main', program='mine:main', np='4,8')",
+    ],
+)
+def test_the_python_api_changes_nothing_and_leaves_its_caller_free(
+    call: str, how: str, tmp_path: Path
+) -> None:
+    code = f"""
+        import sys, threading
+        from emucoll.api import *
+        threading.Thread(target=threading.Event().wait, daemon=True).start()
+        result = {call}
+        assert "AssertionError" not in repr(result) and "mine" not in sys.modules
+        open("../by-the-caller", "w").close()
+    """
+    Job(tmp_path, how).python(code)
+    assert (tmp_path / "by-the-caller").exists()
+
+
+COUNTING = """
+    import os
+
+    def main(store, rank, world_size):
+        if rank == 0:
+            step = int(open("step").read()) if os.path.exists("step") else 0
+            print("resumed at", step)
+            open("step", "w").write(str(step + 1))
+"""
+
+
+@ci
+@pytest.mark.parametrize("how", ["namespace", "landlock"])
+def test_only_a_run_goes_on_from_the_changes_of_the_last_one(how: str, tmp_path: Path) -> None:
+    job, run = Job(tmp_path, how), ("run", "-np", 2, "--program", "counting:main")
+    job.add("counting.py", COUNTING)
+    assert "resumed at 0" in job.command(*run).err
+    assert "resumed at 1" in job.command(*run, "--world", "virtual").err
+    assert "resumed at 0" in job.command(*run, "--world", "virtual", "--private-files").err
+    ended = job.command(*run, "--repeat", 2)
+    assert ended.err.count("resumed at 2") == 2
+    changes = ended.document["file_changes"]
+    (kept,) = Path(changes["kept_apart"]).rglob("step")
+    assert (changes["overwritten"], kept.read_text()) == (["step"], "3")
+
+
+MEETING = """
+    import os
+
+    def main(store, rank, world_size):
+        os.makedirs("meeting", exist_ok=True)
+        with open(f"meeting/{rank}", "x"), open("all.log", "a") as log:
+            log.write(f"{rank}\\n")
+        if store.add("arrived", 1) == world_size:
+            store.set("all", "1")
+        store.wait(["all"])
+        assert len(os.listdir("meeting")) == len(open("all.log").readlines()) == world_size
+"""
+
+
+@ci
+@pytest.mark.sampled
+@pytest.mark.parametrize("how", PREFIXES)
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("run", "-np", 16, "--workers", 4),
+        ("sweep", "-np", "4,8", "--world", "virtual", "--target", 32, "--out", "out"),
+    ],
+    ids=["workers", "several runs"],
+)
+def test_the_ranks_of_a_run_see_each_others_files_and_those_of_no_other_run(
+    command: tuple[object, ...], how: str, tmp_path: Path
+) -> None:
+    job = Job(tmp_path, how)
+    job.add("meeting.py", MEETING)
+    assert job.command(*command, "--program", "meeting:main").exit_code == 0
+
+
+LATE_CHANGES = """
+    import atexit, os, shutil, threading, weakref
+
+    class Cleanup:
+        def __del__(self):
+            open("hostfile", "w").close()
+
+    class Owner:
+        pass
+
+    def main(store, rank, world_size):
+        atexit.register(os.remove, "weights")
+        atexit.register(os.system, "exec 2> /dev/null; rm notes")
+        owner = Owner()
+        owner.cycle, owner.cleanup = owner, Cleanup()
+        weakref.finalize(owner, shutil.rmtree, "checkpoints")
+        thread = threading.Thread(target=os.truncate, args=("metrics.csv", 0))
+        thread.start()
+        thread.join()
+"""
+
+
+@ci
+@pytest.mark.parametrize("how", ["namespace", "landlock"])
+@pytest.mark.parametrize("world", ["virtual", "loopback"])
+def test_finalizers_and_exit_handlers_change_nothing(world: str, how: str, tmp_path: Path) -> None:
+    job = Job(tmp_path, how)
+    job.add("late.py", LATE_CHANGES)
+    assert job.command("run", "-np", 1, "--program", "late:main", "--world", world).exit_code == 0
+
+
+@ci
+@pytest.mark.parametrize("prepare", ["os.mkdir('logs')", "os.system('mkdir logs; touch logs/a')"])
+def test_the_ranks_find_what_their_import_has_made(prepare: str, tmp_path: Path) -> None:
+    job = Job(tmp_path)
+    job.add("early.py", f"import os\n{prepare}\ndef main(store, rank, n): os.listdir('logs')")
+    ended = job.command("run", "-np", 1, "--program", "early:main", "--world", "virtual")
+    assert ended.exit_code == 0
+
+
+@ci
+@pytest.mark.parametrize("how", ["namespace", "landlock"])
+def test_a_direct_folder_is_changed_for_real(how: str, tmp_path: Path) -> None:
+    job = Job(tmp_path, how)
+    job.variables["EMUCOLL_DIRECT"] = "out"
+    code = "open('out/python', 'w').close(); os.system('touch out/native')"
+    job.add("direct.py", f"import os\ndef main(store, rank, n): {code}")
+    assert job.command("run", "-np", 2, "--program", "direct:main").exit_code == 0
+    assert sorted(os.listdir(job.folder / "out")) == ["native", "python"]
+
+
+@ci
+@pytest.mark.parametrize(
+    ("code", "exit_code"),
+    [
+        ("subprocess.run(['sh'], input=b'echo > notes', check=True)", 4),
+        ("raise PermissionError(13, os.strerror(13), 'out.h5')", 4),
+        ("assert rank < 0", 1),
+    ],
+)
+def test_a_write_that_landlock_refuses_is_not_the_programs_failure(
+    code: str, exit_code: int, tmp_path: Path
+) -> None:
+    job = Job(tmp_path, "landlock")
+    job.add("native.py", f"import os, subprocess\ndef main(store, rank, n): {code}")
+    ended = job.command("run", "-np", 1, "--program", "native:main", "--world", "virtual")
+    assert ended.exit_code == exit_code
+    assert ("read-only for native code" in json.dumps(ended.error)) == (exit_code == 4)
+
+
+FILLING = """
+    import contextlib
+
+    def main(store, rank, world_size):
+        with {}, open("large", "wb", buffering=0) as file:
+            while True:
+                file.write(bytes(1 << 16))
+"""
+
+
+@ci
+@pytest.mark.sampled
+@pytest.mark.parametrize("reaction", ["contextlib.nullcontext()", "contextlib.suppress(OSError)"])
+@pytest.mark.parametrize("command", ["run", "simulate", "check", "profile", "sweep", "fuzz"])
+def test_a_full_disk_is_neither_a_pass_nor_a_failure_and_gets_its_room_back(
+    command: str, reaction: str, tmp_path: Path
+) -> None:
+    job = Job(tmp_path)
+    job.add("filling.py", FILLING.format(reaction))
+    commit(job.folder, {})
+    job.state.mkdir()
+    after = f'; code=$?; test -z "$(find {job.state} -name large)" && exit $code'
+    prefix = with_mounts(f"mount -t tmpfs -o size=4m none {job.state}")
+    job.prefix = tuple(word.replace('exec "$@"', f'"$@"{after}') for word in prefix)
+    ended = job.command(*COMMANDS[command], "--program", "filling:main")
+    assert ended.exit_code == 4 and "whose disk is full" in ended.out.decode()
+
+
+@ci
+def test_unconfined_code_is_announced_before_it_is_imported(tmp_path: Path) -> None:
+    job = Job(tmp_path)
+    job.variables["EMUCOLL_CONFINE"] = "off"
+    job.add("plain.py", "print('imported')\ndef main(store, rank, n): open('notes', 'w')")
+    ended = job.command("run", "-np", 1, "--program", "plain:main", "--world", "virtual")
+    assert ended.err.index("WARNING not-confined") < ended.err.index("imported")
+    assert "not-confined" in ended.warnings
