@@ -41,6 +41,7 @@ from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.compare.schema import CompareResult
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.project.schema import ProjectResult
+from emucoll.harness.scaling.sweep.inputs import remember_imported_modules
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.spec import launch
 from emucoll.harness.spec.options.grids import expand_options
@@ -144,6 +145,8 @@ def _may_run_users_code(starts_loop: bool) -> Callable[[Callable[_P, _T]], Calla
                 return function(*bound.args, **bound.kwargs)
 
             look_in_working_folder()
+            if function.__name__ == "sweep":
+                remember_imported_modules()
             wanted = _choose_protection(function.__name__, bound.arguments)
             return call_in_fork(call_with, bound.arguments.get("progress"), wanted)
 

@@ -217,9 +217,9 @@ def test_an_earlier_result_outlasts_an_interrupted_command(
         "import ctypes, os, signal\n"
         "def main(store, rank, world_size):\n"
         "    if rank == 0:\n"
-        "        with open('calls', 'a') as file:\n"
+        "        with open('direct/calls', 'a') as file:\n"
         "            file.write('x')\n"
-        f"        if os.path.getsize('calls') == {signalled_call}:\n"
+        f"        if os.path.getsize('direct/calls') == {signalled_call}:\n"
         "            ctypes.CDLL(None).kill(os.getpid(), signal.SIGINT)\n"
         "    for _ in range(2000):\n"
         "        store.add('count', 1)\n"
@@ -227,7 +227,9 @@ def test_an_earlier_result_outlasts_an_interrupted_command(
     names = ("result.json", "report.html", "target.svg", "largest-run/result.json", "notes.txt")
     write(tmp_path / "out", dict.fromkeys(names, '{"schema": "emucoll.run/1"}'))
     earlier = contents(tmp_path / "out")
-    ended = emucoll(*line.split(), "--program", "mine:main", "--out", "out", cwd=tmp_path)
+    (tmp_path / "direct").mkdir()
+    options = {"cwd": tmp_path, "env": {"EMUCOLL_DIRECT": "direct"}}
+    ended = emucoll(*line.split(), "--program", "mine:main", "--out", "out", **options)
     assert ended.exit_code == 130, ended.err
     assert "keeps its earlier result" in ended.err
     now = contents(tmp_path / "out")

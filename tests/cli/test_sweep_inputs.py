@@ -1,5 +1,6 @@
 """A sweep never mixes runs from before and after an edit of the user's files."""
 
+import importlib
 import json
 import shutil
 import subprocess
@@ -162,6 +163,7 @@ def test_a_module_that_was_edited_after_its_import_is_refused(
 ) -> None:
     module = (project / "own.py").rename(project / "edited_after_import.py")
     monkeypatch.syspath_prepend(project)
+    importlib.import_module(module.stem)
     formation = f"{module.stem}:Backward"
     specs = api.specs(np=2, formation=formation, world="virtual", cluster="ethernet-64")
     try:

@@ -14,7 +14,6 @@ from emucoll.harness.runtime.layer.overlay import confining
 from emucoll.harness.runtime.layer.places import direct_paths
 from emucoll.harness.runtime.layer.workspace import Workspace, explaining_errors
 from emucoll.harness.runtime.outcome import FilesOfRun
-from emucoll.harness.runtime.private_files.calls import patch_files
 from emucoll.harness.runtime.private_files.process import (
     ProcessFiles,
     SharedLayer,
@@ -23,29 +22,21 @@ from emucoll.harness.runtime.private_files.process import (
 )
 from emucoll.harness.runtime.processes.file_protection import SHARED_LAYER_VARIABLE
 
-_SHARES_PROCESS = "the run shares its process with other code"
-
 
 @contextmanager
 def simulating(report: FilesOfRun, has_crash_points: bool) -> Iterator[ProcessFiles | None]:
     """Enclose a run in this process, and fill in `report` at its end. With `has_crash_points`, a
     fault can strike before each change to a file. Raises UsageError.
     """
-    with ExitStack() as stack:
-        files = files_of_process()
-        if files is None and has_crash_points:
-            files = stack.enter_context(closing(ProcessFiles(Workspace())))
-            files.workspace.confine((), _SHARES_PROCESS)
-            files.workspace.confinement = files.workspace.confinement._replace(writable=())
-            stack.enter_context(patch_files(files))
-        if files is None or files.is_inside:  # a run may simulate a part of itself
-            yield files
-            return
-        files.begin(is_simulation=True)
-        files.calls.has_crash_points = has_crash_points
-        with files.inside():
-            yield files
-        _finish(files.workspace, files.take_used_layer(), report)
+    files = files_of_process()
+    if files is None or files.is_inside:  # a run may simulate a part of itself
+        yield files
+        return
+    files.begin(is_simulation=True)
+    files.calls.has_crash_points = has_crash_points
+    with files.inside():
+        yield files
+    _finish(files.workspace, files.take_used_layer(), report)
 
 
 @contextmanager

@@ -208,8 +208,15 @@ def _was_temporary(file: InputFile) -> bool:
     return not os.path.isdir(os.path.dirname(file.path) or os.curdir)
 
 
+def remember_imported_modules() -> None:
+    """Note the content of the user's loaded modules, for a sweep that runs in a fork."""
+    for name, path in loaded_own_modules(list(sys.modules)).items():
+        if isinstance(module := sys.modules[name], ModuleType) and (digest := _digest(path)):
+            _first_digests.setdefault(module, digest)
+
+
 def _reject_stale_modules(files: Iterable[InputFile]) -> None:
-    """Raise UsageError if a module was edited after an earlier sweep of this process had imported
+    """Raise UsageError if a module was edited after an earlier sweep of this process had seen
     it. Simulated ranks would run the old code, and their runs would be stored as the new code's.
     """
     for file in files:

@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import fcntl
+import json
 import os
 import shutil
 import signal
@@ -21,7 +22,8 @@ from pathlib import Path
 
 def keep_files(_returned: object) -> None:
     """An invariant that copies the files as the ranks have left them."""
-    sys.left_files = {path.name: path.read_text() for path in Path().iterdir()}
+    files = {path.name: path.read_text() for path in Path().iterdir()}
+    Path("../direct/left").write_text(json.dumps(files))
 
 
 def note(text: str) -> None:

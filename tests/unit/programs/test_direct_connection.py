@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from emucoll.api import run, spec
+from emucoll.api import spec
 from emucoll.harness.runtime.simulation.run import prepare, run_on_cluster
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.spec.profiles.jitter import Jitter
@@ -22,6 +22,7 @@ from emucoll.programs.process import Shared
 from emucoll.sim.store_link import StoreLink
 from emucoll.wire import tcpstore
 from emucoll.wire.tcpstore import Op, Request, RequestParser
+from tests.in_this_process import run_here
 
 KEYS = ("a", "b", "c", "long" * 30, "never")
 COUNTERS = ("count", "other count")
@@ -240,6 +241,6 @@ def fetch_long_values(store: Any, rank: int, world_size: int) -> None:
 def test_ranks_share_the_memory_of_a_long_value() -> None:
     OBSERVED.clear()
     options = {"world": "virtual", "cluster": "ethernet-64"}
-    assert run(spec(np=9, program=f"{__name__}:fetch_long_values", **options)).ok
+    assert run_here(spec(np=9, program=f"{__name__}:fetch_long_values", **options)).ok
     assert Counter(OBSERVED) == {bytes(70_000): 8, bytes(400_000): 8}
     assert len(set(map(id, OBSERVED))) == 2

@@ -2,6 +2,7 @@
 
 import builtins
 import gc
+import json
 import os
 import subprocess
 import sys
@@ -23,7 +24,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     (folder := tmp_path / "job").mkdir()
     (folder / "model").write_text("1234")
     monkeypatch.chdir(folder)
-    monkeypatch.setattr(sys, "left_files", None, raising=False)
+    monkeypatch.setenv("EMUCOLL_DIRECT", str(tmp_path / "direct"))
+    (tmp_path / "direct").mkdir()
     functions = builtins.open, os.rename
     yield folder
     assert files_in(folder) == {"model": "1234"}
@@ -36,7 +38,10 @@ def files_in(folder: Path) -> dict[str, str]:
 
 def files_after(program, *faults: str) -> dict[str, str]:
     assert_ok(run(program, *faults, np=2, private_files=True, invariant=samples.keep_files))
-    return sys.left_files
+    left = Path("../direct/left")
+    files = json.loads(left.read_text())
+    left.unlink()
+    return files
 
 
 def line_with(text: str) -> str:

@@ -16,6 +16,7 @@ import pytest
 from emucoll import api
 from emucoll.programs import watchdog
 from emucoll.programs.process import NotEmulated
+from tests.in_this_process import run_here
 from tests.unit.programs import samples
 
 VIRTUAL = {"world": "virtual", "cluster": "ethernet-64"}
@@ -323,7 +324,7 @@ def test_a_finalizer_does_not_wait_for_a_store_that_is_busy(
 ) -> None:
     ignored: list[object] = []
     monkeypatch.setattr(sys, "unraisablehook", lambda error: ignored.append(error.exc_type))
-    result = run(samples.leave_a_finalizer, np=2, **VIRTUAL)
+    result = run_here(api.spec(program=samples.leave_a_finalizer, np=2, **VIRTUAL))
     assert result.ok and ignored == [NotEmulated]
 
 

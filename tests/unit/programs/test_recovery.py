@@ -30,6 +30,7 @@ def assert_ok(result: api.RunResult) -> None:
 @pytest.mark.parametrize("fault", ["rank=1:crash@5s", "host=1:dead@5s"])
 def test_a_crashed_rank_runs_no_further_line(fault, tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("TRACES", str(tmp_path))
+    monkeypatch.setenv("EMUCOLL_DIRECT", str(tmp_path))
     result = run(samples.leaves_traces, fault)
     gc.collect()
     assert_ok(result)
@@ -47,6 +48,7 @@ def test_a_crashed_rank_runs_no_further_line(fault, tmp_path, monkeypatch) -> No
 @pytest.mark.ci
 def test_nor_does_it_when_python_exits(tmp_path, repository, monkeypatch) -> None:
     monkeypatch.setenv("TRACES", str(tmp_path))
+    monkeypatch.setenv("EMUCOLL_DIRECT", str(tmp_path))
     options = {"np": 2, "program": f"{samples.__name__}:leaves_traces", **VIRTUAL}
     code = f"from emucoll.api import *; assert run(spec(inject='rank=1:crash@5s', **{options})).ok"
     subprocess.run([sys.executable, "-c", code], cwd=repository, check=True)
