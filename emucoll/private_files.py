@@ -10,7 +10,7 @@ enclose: Callable[[bool], AbstractContextManager[object]] = nullcontext
 
 
 def importing_users_code() -> AbstractContextManager[object]:
-    """Return the context of an import, whose changes to files are then discarded."""
+    """Return the context of an import."""
     return enclose(False)
 
 

@@ -70,12 +70,18 @@ CODE = """
             await comm.sendrecv(after, (comm.rank - step) % comm.nranks, before)
 """
 SCRIPT = """
+    import os
     import torch.distributed as dist
     from harm import harm
 
     dist.init_process_group("gloo")
     if dist.get_rank() == 0:
         harm()
+        first = int(open("step").read()) if os.path.exists("step") else 0
+        for step in range(first, 3):
+            with open("step.new", "w") as file:
+                file.write(str(step + 1))
+            os.replace("step.new", "step")
     dist.barrier()
 """
 KINDS = {
@@ -92,13 +98,14 @@ COMMANDS = {
     "sweep": ("sweep", "-np", "4,8", "--repeat", 1, "--target", 16, "--out", "out"),
     "profile": ("profile", "-np", "4,8,16", "--target", 32),
     "project": ("project", "-np", 16, "--cluster", "ethernet-64"),
-    "validate": ("validate", "-np", "4,8"),
-    "check": ("check", "-np", "4,8", "--base", "main"),
+    "check": ("check", "--max-np", 32, "--base", "main"),
     "fuzz": ("ft", "fuzz", "-np", 2, "--budget", "5s"),
 }
 REFUSED = {
-    *(("simulate", "script"), ("project", "program"), ("validate", "program")),
-    *(("validate", "script"), ("fuzz", "formation"), ("fuzz", "allgather")),
+    ("simulate", "script"),
+    ("project", "program"),
+    ("fuzz", "formation"),
+    ("fuzz", "allgather"),
 }
 """These commands do not take such code."""
 PREFIXES = {"namespace": (), "ordinary user": AS_ORDINARY_USER, "landlock": WITHOUT_NAMESPACES}
@@ -208,7 +215,7 @@ def test_a_killed_command_has_changed_nothing(
         "profile(np='4,8,16', target=32, program='mine:main')",
         "project(np=16, cluster='ethernet-64', formation='mine:Formation', draws=0)",
         "fuzz('mine:main', 2, seeds=0, budget='5s')",
-        "check(base='main', program='mine:main', np='4,8')",
+        "check(base='main', program='mine:main', max_np=32)",
     ],
 )
 def test_the_python_api_changes_nothing_and_leaves_its_caller_free(
@@ -317,12 +324,23 @@ def test_finalizers_and_exit_handlers_change_nothing(world: str, how: str, tmp_p
 
 
 @ci
-@pytest.mark.parametrize("prepare", ["os.mkdir('logs')", "os.system('mkdir logs; touch logs/a')"])
-def test_the_ranks_find_what_their_import_has_made(prepare: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "prepare",
+    [
+        "os.mkdir(logs := 'logs')",
+        "logs = 'logs'; os.system('mkdir logs')",
+        "logs = tempfile.mkdtemp()",
+        "from library import logs",
+    ],
+)
+def test_the_ranks_of_each_run_find_what_an_import_has_made(prepare: str, tmp_path: Path) -> None:
     job = Job(tmp_path)
-    job.add("early.py", f"import os\n{prepare}\ndef main(store, rank, n): os.listdir('logs')")
-    ended = job.command("run", "-np", 1, "--program", "early:main", "--world", "virtual")
-    assert ended.exit_code == 0
+    write(tmp_path / "site-packages", {"library.py": "import os; os.mkdir(logs := 'logs')"})
+    job.variables["PYTHONPATH"] = str(tmp_path / "site-packages")
+    main = "def main(store, rank, n): open(f'{logs}/{rank}', 'w').close()"
+    job.add("early.py", f"import os, tempfile\n{prepare}\n{main}")
+    options = "--program", "early:main", "--world", "virtual", "--repeat", 2
+    assert job.command("run", "-np", 1, *options).exit_code == 0
 
 
 @ci
@@ -330,6 +348,7 @@ def test_the_ranks_find_what_their_import_has_made(prepare: str, tmp_path: Path)
 def test_a_direct_folder_is_changed_for_real(how: str, tmp_path: Path) -> None:
     job = Job(tmp_path, how)
     job.variables["EMUCOLL_DIRECT"] = "out"
+    (job.folder / "out").mkdir()
     code = "open('out/python', 'w').close(); os.system('touch out/native')"
     job.add("direct.py", f"import os\ndef main(store, rank, n): {code}")
     assert job.command("run", "-np", 2, "--program", "direct:main").exit_code == 0
@@ -380,7 +399,8 @@ def test_a_full_disk_is_neither_a_pass_nor_a_failure_and_gets_its_room_back(
     prefix = with_mounts(f"mount -t tmpfs -o size=4m none {job.state}")
     job.prefix = tuple(word.replace('exec "$@"', f'"$@"{after}') for word in prefix)
     ended = job.command(*COMMANDS[command], "--program", "filling:main")
-    assert ended.exit_code == 4 and "whose disk is full" in ended.out.decode()
+    assert ended.exit_code == (2 if command == "fuzz" else 4)
+    assert "whose disk is full" in ended.out.decode()
 
 
 @ci

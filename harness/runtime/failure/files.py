@@ -26,7 +26,7 @@ def error_of_layer(
     """
     if not files.confinement.bypasses or (failure and failure.code == ErrorCode.INTERRUPTED):
         return None  # the run has had no layer
-    text = printed if failure is None else f"{failure.what}\n{printed}"
+    text = printed if failure is None else f"{failure.what}\n{failure.evidence}\n{printed}"
     limit = files.full_disk
     limit = limit or explain_limit(lines_with_limits(text), files.confinement, failure is not None)
     if failure is not None:

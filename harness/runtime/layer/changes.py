@@ -86,7 +86,7 @@ def move_changes(layer: Layer, lower: Layer) -> None:
     """Move all changes into the layer below."""
     changes = find_changes(layer)
     for change in changes:
-        _fetch_renamed(layer, change, lower)
+        _fetch_renamed(layer, change)
     for change in changes:
         if change.after.location:
             lower.put(layer.tree + change.path, change.path)
@@ -94,10 +94,10 @@ def move_changes(layer: Layer, lower: Layer) -> None:
             lower.erase(change.path)
 
 
-def _fetch_renamed(layer: Layer, change: Change, lower: Layer) -> None:
+def _fetch_renamed(layer: Layer, change: Change) -> None:
     """Give the layer the files of the lower one that it has renamed, since their old names go."""
     for file in list(layer.now.files(change.after)):
-        if file.location.startswith(lower.tree):
+        if file.location.startswith(layer.before.trees[:-1]):
             own = layer.tree + file.path
             os.unlink(own)
             try:

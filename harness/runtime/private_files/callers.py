@@ -11,7 +11,7 @@ from emucoll.source_files import is_own_file
 
 _PASSING_ON = (
     "emucoll.programs.patching",
-    "emucoll.harness.runtime.layer.interception",
+    *(f"emucoll.harness.runtime.layer.{name}" for name in ("interception", "observed")),
     *(f"{__package__}.{name}" for name in ("callers", "calls", "crash_points")),
 )
 """The modules of emucoll that only stand between a caller and the layer."""

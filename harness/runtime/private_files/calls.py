@@ -20,7 +20,7 @@ from io import FileIO
 from pathlib import PurePath
 from re import Pattern
 from time import monotonic
-from types import FrameType, ModuleType
+from types import ModuleType
 from typing import Any, Protocol
 
 from emucoll.harness.runtime.layer import interception
@@ -66,8 +66,8 @@ class LayerCalls:
         self.layer = ObservedLayer(self._observe, folder, below, direct)
         self.has_crash_points = False
         """Whether a fault can strike before each change."""
-        self.started_by: FrameType | None = None
-        """The user's code that has last started another program outside of a rank."""
+        self.is_import_repeated = False
+        """True if an import has made changes that each rank's own import will make again."""
         self._has_started_program = False
         self._moment: object = None
         self._unlayered: dict[str, bool] = {}
@@ -77,6 +77,8 @@ class LayerCalls:
         self._written_files: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def _observe(self, operation: str, *paths: str) -> AbstractContextManager[None]:
+        if CURRENT.get() is None and copy_modules_if_imported_by(users_frame()):
+            self.is_import_repeated = True
         return change_to_file(self.has_crash_points, operation, *paths)
 
     def flush_files(self) -> None:
@@ -227,8 +229,6 @@ class LayerCalls:
         return function
 
     def _note_start(self) -> None:
-        if CURRENT.get() is None:
-            self.started_by = users_frame()
         if not self._has_started_program:
             self._has_started_program = True
             self.layer.journal.note(Record("started", ""))
@@ -244,6 +244,16 @@ class LayerCalls:
             process.shared.usage.subprocesses.add(calling_line())
         self._note_start()
         return self._calls.system(command)
+
+    def make_temporary_folder(
+        self, original: Any, /, suffix: Any = None, prefix: Any = None, dir: Any = None
+    ) -> Any:
+        """Make a real folder in the command's own, since a library may use it in later runs."""
+        if dir is None and not self.has_crash_points:
+            is_bytes = isinstance(suffix or prefix, bytes)
+            parent = os.path.dirname(self.layer.folder)
+            dir = os.fsencode(parent) if is_bytes else parent
+        return original(suffix, prefix, dir)
 
     def open_database(self, original: Any, /, *arguments: Any, **keywords: Any) -> Any:
         """Connect to SQLite."""
@@ -403,6 +413,7 @@ def patch_files(files: Files) -> Patches:
         os.write: LayerCalls.write,
         os.sendfile: LayerCalls.send_file,
         fcntl.ioctl: LayerCalls.control,
+        tempfile.mkdtemp: LayerCalls.make_temporary_folder,
         os.system: LayerCalls.run_shell,
         atexit.register: LayerCalls.register_at_exit,
     }

@@ -9,10 +9,9 @@ from typing import Any
 from emucoll.harness.runtime.layer.layer import TooLarge
 from emucoll.harness.runtime.layer.names import shorten
 from emucoll.harness.runtime.layer.observed import HALF_WRITE, WRITE
-from emucoll.harness.runtime.private_files.callers import is_within, users_frame
+from emucoll.harness.runtime.private_files.callers import is_within
 from emucoll.programs.calls import LocalCall, users_line
 from emucoll.programs.green import current_thread, handle_signal
-from emucoll.programs.modules import copy_modules_if_imported_by
 from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
 from emucoll.programs.usage import calling_line
 
@@ -26,10 +25,7 @@ has thousands, between which a crash leaves the same kind of damage.
 def change_to_file(has_crash_points: bool, operation: str, *paths: str) -> Iterator[None]:
     """Enclose a change to a file, before which a fault can strike."""
     process, on_end = CURRENT.get(), None
-    if process is None:
-        # The first import's changes are discarded, so each process has to make them again.
-        copy_modules_if_imported_by(users_frame())
-    elif has_crash_points:
+    if process is not None and has_crash_points:
         process.shared.usage.changes_files = True
         if operation == "rename" and _is_temporary(paths[0]) and not _is_temporary(paths[1]):
             process.shared.usage.moves_from_temporary.add(calling_line())

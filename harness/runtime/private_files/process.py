@@ -14,6 +14,7 @@ import os
 import pickle
 import posix
 import secrets
+import shutil
 import sys
 import threading
 from collections.abc import Iterator
@@ -23,6 +24,7 @@ from re import Pattern
 from typing import NamedTuple
 
 from emucoll.errors import UsageError
+from emucoll.harness.runtime.layer.changes import find_changes, move_changes
 from emucoll.harness.runtime.layer.copying import remove_tree
 from emucoll.harness.runtime.layer.landlock import restrict_writes
 from emucoll.harness.runtime.layer.layer import Layer
@@ -41,7 +43,6 @@ from emucoll.harness.runtime.private_files.unrestricted import UnrestrictedThrea
 from emucoll.harness.runtime.processes import file_protection
 from emucoll.harness.runtime.processes.file_protection import SHARED_LAYER_VARIABLE
 from emucoll.loading import named_modules
-from emucoll.programs.modules import copy_modules_if_imported_by
 
 _HAS_THREADS = "this process has threads, which keep it from entering a user namespace"
 _USES_HOSTS = "a launcher may not work in a user namespace"
@@ -73,10 +74,10 @@ class SharedLayer(NamedTuple):
 class _MountedLayer(ExitStack):
     """A layer of this process alone. Closing it unmounts it."""
 
-    def __init__(self, workspace: Workspace) -> None:
+    def __init__(self, workspace: Workspace, below: str | None) -> None:
         super().__init__()
         plan, direct = workspace.confinement, direct_paths(workspace.root, secrets.token_hex(8))
-        self.calls = LayerCalls(workspace.new_layer_folder(), workspace.kept, direct)
+        self.calls = LayerCalls(workspace.new_layer_folder(), below, direct)
         self.layer = layer = self.calls.layer
         self.namespace: Namespace | None = None
         if plan.has_namespace:
@@ -104,6 +105,8 @@ class ProcessFiles:
         self.worker_calls: LayerCalls | None = None
         """Those of a worker, which has the layer of its run for as long as it lives."""
         self._mounted: _MountedLayer | None = None
+        self._after_imports: str | None = None
+        """The layer with the kept changes and those of imports, if an import has made any."""
         self._is_from_dry_run = False
         self._threads_inside: set[int] = set()
 
@@ -125,7 +128,9 @@ class ProcessFiles:
 
     def _mount(self) -> _MountedLayer:
         if self._mounted is None:
-            self._mounted = _MountedLayer(self.workspace)
+            self._mounted = _MountedLayer(
+                self.workspace, self._after_imports or self.workspace.kept
+            )
         return self._mounted
 
     @property
@@ -164,12 +169,28 @@ class ProcessFiles:
         mounted.close()
         return mounted.layer
 
-    def repeat_import_if_used(self) -> None:
-        """Let each rank import the modules itself, if a subprocess of this import changed files."""
-        if self._mounted is not None and self._mounted.calls.started_by is not None:
-            tree = self._mounted.layer.tree
-            if any(names for _, _, names in os.walk(tree)):
-                copy_modules_if_imported_by(self._mounted.calls.started_by)
+    def finish_import(self) -> None:
+        """Let all later runs start from what an import has changed, such as the folder that a
+        library has made for itself, unless each rank will make these changes again.
+        """
+        is_repeated = self.calls.is_import_repeated
+        if (layer := self.take_used_layer()) is None:
+            return
+        with explaining_errors(self.workspace.root):
+            if not is_repeated and find_changes(layer):
+                if self._after_imports is None:
+                    self._after_imports = self._copy_of_kept()
+                move_changes(layer, Layer(self._after_imports))
+            remove_tree(layer.folder)
+
+    def _copy_of_kept(self) -> str:
+        copy, kept = Layer(self.workspace.new_layer_folder()), self.workspace.kept
+        if kept is not None and os.path.isdir(kept):
+            tree = Layer(kept).tree
+            shutil.copytree(
+                tree, copy.tree, symlinks=True, copy_function=os.link, dirs_exist_ok=True
+            )
+        return copy.folder
 
     def close(self) -> None:
         """Keep or discard the layers."""
@@ -243,12 +264,15 @@ def outside_of_run(is_dry_run: bool) -> Iterator[None]:
     """Enclose an import or a dry run. See `emucoll.private_files`."""
     files = files_of_process()
     assert files is not None
-    if not files.is_inside:
-        files.begin(is_dry_run)
+    if files.is_inside:
+        yield
+        return
+    files.begin(is_dry_run)
     try:
         with files.inside():
             yield
-            files.repeat_import_if_used()
+        if not is_dry_run:
+            files.finish_import()
     except UsageError as error:
         lines = lines_with_limits(str(error))
         if limit := explain_limit(lines, files.workspace.confinement, has_failed=True):

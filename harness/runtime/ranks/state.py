@@ -20,6 +20,7 @@ from emucoll.errors import (
     RemoteProtocolError,
 )
 from emucoll.harness.results.vitals import MAX_SLOWEST, Lateness, SlowMember
+from emucoll.harness.runtime import layer, private_files
 from emucoll.harness.runtime.rpc.messages import RankFailed, WaitingRanks
 from emucoll.loading import find_users_line
 from emucoll.plans.steps import Front
@@ -58,7 +59,13 @@ BEFORE_CHECK_IN = (
 framework's start-up are such phases too.
 """
 MAX_TRACEBACK_LINES = 100
-_STAND_INS = (os.path.dirname(programs.__file__) + os.sep, watchdog.__file__)
+_STAND_INS = (
+    *(
+        os.path.dirname(str(package.__file__)) + os.sep
+        for package in (programs, layer, private_files)
+    ),
+    watchdog.__file__,
+)
 """The files that stand in for C++ or the kernel, whose frames a traceback would not show either."""
 _FAILURE_KINDS = (
     (ConnectionClosed, "closed"),  # before its base class, RemoteProtocolError
