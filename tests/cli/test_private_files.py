@@ -98,7 +98,7 @@ COMMANDS = {
     "sweep": ("sweep", "-np", "4,8", "--repeat", 1, "--target", 16, "--out", "out"),
     "profile": ("profile", "-np", "4,8,16", "--target", 32),
     "project": ("project", "-np", 16, "--cluster", "ethernet-64"),
-    "check": ("check", "--max-np", 32, "--base", "main"),
+    "check": ("check", "--base", "main"),
     "fuzz": ("ft", "fuzz", "-np", 2, "--budget", "5s"),
 }
 REFUSED = {
@@ -108,7 +108,13 @@ REFUSED = {
     ("fuzz", "allgather"),
 }
 """These commands do not take such code."""
+CHECKED_SIZES = {"script": ("-np", 8)}
 PREFIXES = {"namespace": (), "ordinary user": AS_ORDINARY_USER, "landlock": WITHOUT_NAMESPACES}
+
+
+def words_for(command: str, kind: str) -> tuple[object, ...]:
+    sizes = CHECKED_SIZES.get(kind, ("--max-np", 128)) if command == "check" else ()
+    return *COMMANDS[command], *sizes, *KINDS[kind]
 
 
 class Job:
@@ -173,7 +179,7 @@ def cases(hows: tuple[str, ...], commands: tuple[str, ...] = tuple(COMMANDS)) ->
 @pytest.mark.parametrize(("command", "kind", "how"), cases(tuple(PREFIXES)))
 def test_no_command_changes_the_folder(command: str, kind: str, how: str, tmp_path: Path) -> None:
     job = Job(tmp_path, how)
-    ended = job.command(*COMMANDS[command], *KINDS[kind])
+    ended = job.command(*words_for(command, kind))
     # Measured times may leave a command undecided, but no assertion of the code may fail.
     assert ended.exit_code in (0, 4) and "AssertionError" not in ended.out.decode(), ended.out
     assert "not-confined" not in ended.warnings and not list(job.state.glob("files/running/*"))
@@ -188,7 +194,7 @@ def test_no_command_changes_the_folder(command: str, kind: str, how: str, tmp_pa
 def test_a_killed_command_has_changed_nothing(
     command: str, kind: str, how: str, tmp_path: Path
 ) -> None:
-    job, arguments = Job(tmp_path, how), (*COMMANDS[command], *KINDS[kind])
+    job, arguments = Job(tmp_path, how), words_for(command, kind)
     job.variables |= {"EMUCOLL_DIRECT": str(tmp_path / "direct")}
     job.variables["HAS_HARMED"] = str(harmed := tmp_path / "direct/harmed")
     harmed.parent.mkdir()
@@ -215,7 +221,7 @@ def test_a_killed_command_has_changed_nothing(
         "profile(np='4,8,16', target=32, program='mine:main')",
         "project(np=16, cluster='ethernet-64', formation='mine:Formation', draws=0)",
         "fuzz('mine:main', 2, seeds=0, budget='5s')",
-        "check(base='main', program='mine:main', max_np=32)",
+        "check(base='main', program='mine:main', max_np=128)",
     ],
 )
 def test_the_python_api_changes_nothing_and_leaves_its_caller_free(
@@ -392,13 +398,13 @@ def test_a_full_disk_is_neither_a_pass_nor_a_failure_and_gets_its_room_back(
     command: str, reaction: str, tmp_path: Path
 ) -> None:
     job = Job(tmp_path)
-    job.add("filling.py", FILLING.format(reaction))
+    job.add("mine.py", FILLING.format(reaction))
     commit(job.folder, {})
     job.state.mkdir()
     after = f'; code=$?; test -z "$(find {job.state} -name large)" && exit $code'
     prefix = with_mounts(f"mount -t tmpfs -o size=4m none {job.state}")
     job.prefix = tuple(word.replace('exec "$@"', f'"$@"{after}') for word in prefix)
-    ended = job.command(*COMMANDS[command], "--program", "filling:main")
+    ended = job.command(*words_for(command, "program"))
     assert ended.exit_code == (2 if command == "fuzz" else 4)
     assert "whose disk is full" in ended.out.decode()
 
