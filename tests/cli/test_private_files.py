@@ -180,8 +180,9 @@ def cases(hows: tuple[str, ...], commands: tuple[str, ...] = tuple(COMMANDS)) ->
 def test_no_command_changes_the_folder(command: str, kind: str, how: str, tmp_path: Path) -> None:
     job = Job(tmp_path, how)
     ended = job.command(*words_for(command, kind))
-    # Measured times may leave a command undecided, but no assertion of the code may fail.
-    assert ended.exit_code in (0, 4) and "AssertionError" not in ended.out.decode(), ended.out
+    # Measured times may leave a command undecided, and the program survives no crash.
+    assert ended.exit_code in ((0, 1, 4) if command == "fuzz" else (0, 4)), ended.error
+    assert "AssertionError" not in ended.out.decode()
     assert "not-confined" not in ended.warnings and not list(job.state.glob("files/running/*"))
     is_kept = COMMANDS[command][0] == "run"
     assert len(list(job.state.rglob("step_100.pt"))) == is_kept

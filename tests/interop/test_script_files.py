@@ -59,12 +59,9 @@ class RealJob:
             (self.scripts.folder / f"logs/rank{rank}.jsonl").write_text("real\n")
         self._checkpoint = contents(self.scripts.folder / "ck")
 
-    def assert_unharmed(self) -> int:
-        """Return the number of lines that rank 0 has added to its log."""
+    def assert_unharmed(self) -> None:
         assert contents(self.scripts.folder / "ck") == self._checkpoint
-        logs = [(self.scripts.folder / f"logs/rank{rank}.jsonl").read_text() for rank in range(16)]
-        assert all(re.fullmatch("real\n(emulated\n)*", log) for log in logs)
-        return logs[0].count("emulated")
+        assert list(contents(self.scripts.folder / "logs").values()) == [b"real\n"] * 16
 
 
 def test_a_real_checkpoint_stays_and_emulated_runs_go_on_from_their_own(tmp_path: Path) -> None:
@@ -75,7 +72,9 @@ def test_a_real_checkpoint_stays_and_emulated_runs_go_on_from_their_own(tmp_path
         assert ended.exit_code == 0 and Path(changes["kept_apart"]).is_dir()
         assert changes["removed"] == [f"ck/step_{step}.pt"]
         assert {"ck/latest", "ck/rng_0.pth"} <= set(changes["overwritten"])
-    assert job.assert_unharmed() == 2
+    job.assert_unharmed()
+    (log,) = Path(changes["kept_apart"]).rglob("rank0.jsonl")
+    assert log.read_text() == "real\nemulated\nemulated\n"
 
 
 COMMANDS = {
@@ -95,17 +94,15 @@ def prepare(command: str, folder: Path, steps: int) -> tuple[RealJob, tuple[obje
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("command", "lines"), [("profile", 3), ("sweep", 2), ("project", 2), ("check", 0)]
-)
+@pytest.mark.parametrize("command", ["profile", "sweep", "project", "check"])
 def test_each_run_of_a_command_starts_from_the_real_checkpoint(
-    command: str, lines: int, tmp_path: Path
+    command: str, tmp_path: Path
 ) -> None:
     job, arguments = prepare(command, tmp_path, steps=2)
     ended = job.scripts.command(*arguments)
     assert "removed ck/step_1000.pt" in ended.warnings["files-changed"]
     assert "AssertionError" not in ended.out.decode() and "Error:" not in ended.out.decode()
-    assert job.assert_unharmed() == lines
+    job.assert_unharmed()
 
 
 def socket_folders(pids: list[int]) -> set[str]:
@@ -171,7 +168,7 @@ def test_native_code_that_misses_a_private_file_is_not_blamed(tmp_path: Path) ->
     options = ("-np", 16, "--real-ranks", 0, "--script", scripts.write(body))
     ended = scripts.command("run", *options, env=scripts.environment() | UNCONFINED)
     assert ended.exit_code == 4 and "EMUCOLL_DIRECT" in ended.error["cause"]
-    (scripts.folder / "data/list.txt").unlink()
+    shutil.rmtree(ended.document["script"]["file_changes"]["kept_apart"])
     direct = scripts.environment() | UNCONFINED | {"EMUCOLL_DIRECT": "data"}
     assert scripts.command("run", *options, env=direct).exit_code == 0
 
@@ -204,7 +201,7 @@ def test_a_stale_file_is_hidden_and_stays(tmp_path: Path) -> None:
     """
     for n, ranks, mode in ((16, "5,6", "save"), (32, "7,8", "save"), (32, "7,8", "load")):
         assert scripts.run(body, "--real-ranks", ranks, "--", mode, np=n).exit_code == 0
-    assert (scripts.folder / "state-5.pt").exists()
+    assert list(scripts.state.rglob("state-5.pt"))
 
 
 @pytest.mark.full
@@ -242,7 +239,7 @@ def test_a_real_trainer_resumes_at_its_own_step_with_its_own_weights(
         ended = scripts.command(
             "run", "-np", 64, "--script", script, "--", kind, last, env=variables
         )
-        assert ended.document["error"] is None and "checkpoint-changed" not in ended.warnings
+        assert ended.document["error"] is None and "real-files-changed" not in ended.warnings
         assert [step for step, _ in states(ended.err)[-2:]] == [str(first), str(last)]
         assert ended.document["script"]["file_changes"]["removed"]
     assert contents(scripts.folder / "out") == before

@@ -126,17 +126,17 @@ def test_confined_native_code_does_what_it_would_and_harms_nothing(
 def test_pytorchs_writers_use_the_layer_without_a_namespace(tmp_path: Path) -> None:
     job = Job(tmp_path, "forbidden")
     ended = job.run(WRITERS)
-    assert ended.document["error"] is None and ended.warnings.keys() == {"not-confined"}
+    assert ended.document["error"] is None and ended.warnings.keys() == {"read-only"}
     assert job.files() == REAL_FILES
     assert printed(ended) == ["torch.Size([1, 4])", "300", "100000.0"]
 
 
 @full
-def test_without_a_namespace_the_weights_end_up_where_a_real_job_has_them(tmp_path: Path) -> None:
+def test_without_a_namespace_a_c_library_cannot_overwrite_the_weights(tmp_path: Path) -> None:
     job = Job(tmp_path, "forbidden")
     ended = job.run(ROTATE)
-    assert job.files()["out/previous.pt"] == b"real weights"
-    assert "out/last.pt held is now in out/previous.pt" in ended.warnings["checkpoint-changed"]
+    assert job.files() == REAL_FILES
+    assert ended.exit_code == 4 and "out is read-only for native code" in ended.error["cause"]
 
 
 def test_without_a_namespace_a_stale_read_is_undecided(tmp_path: Path) -> None:
@@ -275,7 +275,7 @@ def test_a_program_maps_its_own_file_without_a_namespace(tmp_path: Path) -> None
     job = Job(tmp_path, "forbidden")
     job.scripts.write(MAPPING_PROGRAM, "saving.py", preamble="")
     ended = job.command("ft fuzz", "-np", 2, "--program", "saving:main", "--seeds", 0)
-    assert (ended.exit_code, list(ended.warnings)) == (0, ["not-confined"])
+    assert (ended.exit_code, list(ended.warnings)) == (0, [])
     assert job.files() == REAL_FILES
 
 
