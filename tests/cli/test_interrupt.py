@@ -109,7 +109,8 @@ def test_one_that_comes_during_an_import_waits_for_its_end(
         "open('imported', 'w').close()\n"
     )
     flags = ("-np", 4, "--formation", "slow:TcpStoreRing", "--start-skew", "ranks:1=30s")
-    with emucoll.start("run", *flags, "--json", cwd=tmp_path) as running:
+    direct = {"EMUCOLL_DIRECT": str(tmp_path)}
+    with emucoll.start("run", *flags, "--json", cwd=tmp_path, env=direct) as running:
         ended = running.end()
     assert (tmp_path / "imported").exists()
     assert (ended.exit_code, ended.document["schema"]) == (130, "emucoll.run/1")

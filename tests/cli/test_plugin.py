@@ -27,7 +27,7 @@ def interrupts(store, rank, world_size):
 TESTS = """
 import pytest
 
-# Within pytest's process, a program cannot be confined.
+# The test turns confinement off, so that each run has a warning.
 PRIVATE = {"np": 2, "world": "virtual", "private_files": True}
 
 def test_passes(emucoll):
@@ -78,7 +78,7 @@ def test_warnings_are_shown_but_are_no_errors_and_ctrl_c_stops_pytest(tmp_path: 
     commit(tmp_path / "top", files)
     # pytest has a warning of its own about an editable installation.
     filters = "-W", "error", "-W", "ignore::pytest.PytestAssertRewriteWarning"
-    done = run_pytest(tmp_path / "top", *filters)
+    done = run_pytest(tmp_path / "top", *filters, EMUCOLL_CONFINE="off")
     assert done.returncode == pytest.ExitCode.INTERRUPTED, done.stdout
     assert "test_mine.py .F.F.\n" in done.stdout
     summary = done.stdout.partition("warnings summary")[2].partition("short test summary")[0]
@@ -96,3 +96,28 @@ def test_every_real_file_that_has_changed_is_named(tmp_path: Path) -> None:
     done = run_pytest(tmp_path / "job", EMUCOLL_CONFINE="off", **torch_environment())
     assert done.returncode == 0, done.stdout
     assert [name for name in data if name not in done.stdout] == []
+
+
+COUNTING = """
+def main(store, rank, world_size):
+    with open("runs", "a+") as file:
+        file.write("x")
+        print("runs so far:", file.tell())
+"""
+COUNTING_TESTS = """
+import pytest
+
+@pytest.mark.parametrize("attempt", range(2))
+def test_resumes(emucoll, capsys, attempt):
+    for runs in (1, 2):
+        emucoll.run(program="counting:main", np=1, world="virtual")
+        assert f"runs so far: {runs}" in capsys.readouterr().err
+"""
+
+
+@pytest.mark.ci
+def test_changes_to_files_last_until_the_end_of_a_test(tmp_path: Path) -> None:
+    write(tmp_path / "job", {"counting.py": COUNTING, "test_counting.py": COUNTING_TESTS})
+    done = run_pytest(tmp_path / "job")
+    assert done.returncode == 0, done.stdout
+    assert not list(tmp_path.rglob("runs"))

@@ -350,6 +350,29 @@ def test_the_ranks_of_each_run_find_what_an_import_has_made(prepare: str, tmp_pa
     assert job.command("run", "-np", 1, *options).exit_code == 0
 
 
+LOGGING = """
+    import logging
+    logging.getLogger().addHandler(logging.FileHandler("job.log"))
+
+    def main(store, rank, world_size):
+        logging.error("started")
+"""
+
+
+@ci
+@pytest.mark.parametrize("how", ["namespace", "landlock"])
+@pytest.mark.parametrize("world", ["virtual", "loopback"])
+def test_a_run_keeps_the_log_that_an_import_has_opened(
+    world: str, how: str, tmp_path: Path
+) -> None:
+    job = Job(tmp_path, how)
+    job.add("logs.py", LOGGING)
+    for runs in (1, 2):
+        ended = job.command("run", "-np", 8, "--program", "logs:main", "--world", world)
+        (log,) = Path(ended.document["file_changes"]["kept_apart"]).rglob("job.log")
+        assert log.read_text() == "started\n" * 8 * runs
+
+
 @ci
 @pytest.mark.parametrize("how", ["namespace", "landlock"])
 def test_a_direct_folder_is_changed_for_real(how: str, tmp_path: Path) -> None:

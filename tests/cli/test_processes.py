@@ -60,7 +60,8 @@ def test_a_file_that_a_users_module_never_closes_is_written(
 ) -> None:
     """Without a user's module, processes end before the interpreter finalizes their objects."""
     (tmp_path / "logs.py").write_text(NEVER_CLOSES)
-    ended = emucoll("run", "-np", 4, "--formation", "logs:Ring", "--workers", 2, cwd=tmp_path)
+    options = {"cwd": tmp_path, "env": {"EMUCOLL_DIRECT": str(tmp_path)}}
+    ended = emucoll("run", "-np", 4, "--formation", "logs:Ring", "--workers", 2, **options)
     assert ended.exit_code == 0, ended.err
     written = [file.read_text() for file in tmp_path.glob("*.log")]
     assert len(written) >= 3, "the command and both workers import it"

@@ -313,7 +313,7 @@ def test_a_run_explains_a_second_connection_to_the_store(formation: str) -> None
 
 
 @pytest.mark.ci
-def test_programs_are_ranked_at_the_target_and_leave_no_files_of_it(
+def test_programs_are_ranked_at_the_target_and_leave_no_files(
     emucoll: Commands, tmp_path: Path
 ) -> None:
     (tmp_path / "own.py").write_text(OWN)
@@ -324,7 +324,7 @@ def test_programs_are_ranked_at_the_target_and_leave_no_files_of_it(
     assert ranking[-1]["seconds"] == pytest.approx(run.document["total_s"], rel=0.02)
     requests = ranking[-1]["counts"]["program.requests"]
     assert requests == run.document["work"]["ranks"]["requests"] > 2 * 64 * 64
-    assert all(each["seconds"] for each in ranking) and len(list(tmp_path.glob("rank-*"))) == 4
+    assert all(each["seconds"] for each in ranking) and not list(tmp_path.glob("rank-*"))
 
 
 @pytest.mark.full

@@ -39,6 +39,12 @@ class Scripts:
         self.state = folder / "state"
         self.commands = Commands(folder)
 
+    @property
+    def kept(self) -> Path:
+        """The folder with the changes that `run` has made to the working folder."""
+        (tree,) = self.state.glob("files/work-*/kept-apart/.emucoll-tree")
+        return Path(f"{tree}{self.folder}")
+
     def write(self, body: str, name: str = "train.py", preamble: str = PREAMBLE) -> str:
         (self.folder / name).write_text(preamble + textwrap.dedent(body).lstrip("\n"))
         return name

@@ -37,7 +37,7 @@ def test_a_barrier_starts_ranks_only_for_files_that_need_them(name: str, tmp_pat
     assert document["error"] is None
     assert len(document["script"]["real_ranks"]) == expected_ranks
     # A rank that started only after the renaming would make the folder again.
-    assert not {"saved", "final"} <= {path.name for path in scripts.folder.iterdir()}
+    assert not {"saved", "final"} <= set(document["script"]["file_changes"]["not_applied"])
 
 
 READS_A_GUESS = """
@@ -81,7 +81,7 @@ def test_later_ranks_share_a_library_and_report_its_time(tmp_path: Path) -> None
     scripts = Scripts(tmp_path)
     name = scripts.write(NEEDS_SIX_RANKS, preamble=IMPORTS.format(setting="") + PREAMBLE)
     ranks = scripts.command("run", "-np", 256, "--script", name).document["script"]["ranks"]
-    assert (scripts.folder / "imports.log").read_text().split() == 3 * ["own"] + 3 * ["shared"]
+    assert (scripts.kept / "imports.log").read_text().split() == 3 * ["own"] + 3 * ["shared"]
     import_times_s = [rank["import_cpu_s"] for rank in ranks]
     assert min(import_times_s) > max(import_times_s) / 10
 
@@ -95,4 +95,4 @@ def test_a_library_that_the_script_configures_is_not_shared(setting: str, tmp_pa
     scripts = Scripts(tmp_path)
     name = scripts.write(NEEDS_SIX_RANKS, preamble=IMPORTS.format(setting=setting) + PREAMBLE)
     assert scripts.command("run", "-np", 256, "--script", name).exit_code == 0
-    assert (scripts.folder / "imports.log").read_text().split() == 6 * ["own"]
+    assert (scripts.kept / "imports.log").read_text().split() == 6 * ["own"]

@@ -82,7 +82,10 @@ def test_size_that_does_not_fit_is_skipped(scripts: Scripts) -> None:
 @pytest.mark.timeout(400)
 def test_quadratic_validation_of_a_checkpoint(scripts: Scripts) -> None:
     script = CHECKOUT / "examples/save_checkpoint.py"
-    verdict = scripts.command("profile", "--script", script, "--", "saved").document["verdict"]
+    (scripts.folder / "saved").mkdir()
+    direct = {"env": scripts.environment() | {"EMUCOLL_DIRECT": "saved"}}
+    ended = scripts.command("profile", "--script", script, "--", "saved", **direct)
+    verdict = ended.document["verdict"]
     assert verdict["location"].startswith("torch/distributed/checkpoint/default_planner.py:")
     assert (verdict["caller"], verdict["law"]) == ("_validate_global_plan", "n²")
     assert "save_checkpoint.py:" in verdict["user_location"]

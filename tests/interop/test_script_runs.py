@@ -44,12 +44,12 @@ def test_a_module_runs_as_under_torchrun_until_a_function(tmp_path: Path) -> Non
     script = scripts.command("run", "-np", 4096, *options, "--", *arguments).document["script"]
     assert 2 < len(script["real_ranks"]) < 10
     for rank in script["real_ranks"]:
-        assert json.loads((scripts.folder / f"seen-{rank}.json").read_text()) == {
+        assert json.loads((scripts.kept / f"seen-{rank}.json").read_text()) == {
             **{"RANK": rank, "WORLD_SIZE": 4096, "LOCAL_RANK": rank % 4, "LOCAL_WORLD_SIZE": 4},
             **{"GROUP_RANK": rank // 4, "hosts": 1024, "own": True, "argv": arguments},
         }
     assert {rank["stopped_at"] for rank in script["ranks"]} == {"job/steps.py:4"}
-    assert not (scripts.folder / "too-far").exists()
+    assert not (scripts.kept / "too-far").exists()
     (call,) = script["collectives"]
     assert (call["op"], call["location"]) == ("all_gather_object", "job/train.py:7")
     assert (call["group_size"], call["answer"]) == (4096, "fitted")
@@ -95,7 +95,7 @@ def test_a_stopped_rank_leaves_no_folder_of_its_data_loader(tmp_path: Path) -> N
     """
     scripts = Scripts(tmp_path)
     assert scripts.run(body, "--until", 9, "--real-ranks", 1, np=16).document["error"] is None
-    assert [link.exists() for link in scripts.folder.glob("of-*")] == [False] * 4
+    assert [link.exists() for link in scripts.kept.glob("of-*")] == [False] * 4
 
 
 @pytest.mark.full

@@ -56,7 +56,7 @@ def test_the_files_of_all_ranks_are_counted_by_line(tmp_path: Path) -> None:
     assert (local["is_local"], local["written_bytes"]) == (True, 1000 * n)
     phases = {phase["name"]: phase["mean_s"] for phase in document["phases"]}
     assert document["total_s"] > phases["storage"] > checked["seconds"]
-    assert len(list(scripts.folder.glob("log-*"))) == len(document["script"]["real_ranks"])
+    assert len(list(scripts.kept.glob("log-*"))) == len(document["script"]["real_ranks"])
 
 
 @pytest.mark.full
@@ -67,7 +67,7 @@ def test_a_checkpoint_loads_in_a_later_run_with_another_mesh(tmp_path: Path) -> 
         document = scripts.command("run", *options).document
         assert document["error"] is None
     assert "guessed-files" in {warning["code"] for warning in document["warnings"]}
-    assert len(list(scripts.folder.glob("saved/*.distcp"))) < 24
+    assert 0 < len(list(scripts.kept.glob("saved/*.distcp"))) < 24
 
 
 @pytest.mark.full
@@ -156,7 +156,7 @@ def test_a_repeated_script_does_not_resume_from_its_first_run(
         (scripts.folder / "latest").write_text(before)
     ended = scripts.run(f"{REPEATED}    assert first == {int(before or 0)}")
     assert ended.exit_code == 0 and "script-repeated" in ended.warnings
-    assert (scripts.folder / "latest").read_text() == (before or "1")
+    assert int((scripts.kept / "latest").read_text()) == int(before or 0) + 1
 
 
 def run_real_job(scripts: Scripts, n: int, *arguments: object) -> Counter[str]:
@@ -263,8 +263,7 @@ def test_what_is_damaged_in_a_checkpoint_is_named(tmp_path: Path) -> None:
     for _ in range(2):  # its own checkpoint may be overwritten
         assert scripts.command("run", *options, "save", 1).exit_code == 0
     for name in ("__37_0.distcp", ".emucoll-ranks.json"):
-        for path in scripts.folder.glob(f"saved/{name}"):
-            path.write_text("{")
+        (scripts.kept / "saved" / name).write_text("{")
         ended = scripts.command("run", *options, "load", 1)
         assert ended.exit_code == 4
         assert name in ended.error["cause"]

@@ -30,6 +30,7 @@ def session(
     environment = {
         "PYTHONPATH": f"{CHECKOUT}:{torch_path['PYTHONPATH']}",
         "OUTCOMES": str(folder / "outcomes.json"),
+        "EMUCOLL_DIRECT": str(folder),
     }
     worlds = request.param.split()
     run_torch(SESSION, environment, folder / "session.json", *worlds, timeout_s=1500)
@@ -78,6 +79,7 @@ def test_torch_may_be_imported_inside_main(
     environment = {
         "PYTHONPATH": f"{CHECKOUT}:{torch_path['PYTHONPATH']}",
         "OUTCOMES": str(outcomes),
+        "EMUCOLL_DIRECT": str(outcomes.parent),
     }
     run_program(emucoll, environment, "late:main", "-np", 1, *VIRTUAL, cwd=tmp_path)
     assert json.loads(outcomes.read_text()) == session["real"]

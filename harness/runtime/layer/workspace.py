@@ -19,7 +19,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from emucoll.errors import UsageError
-from emucoll.harness.formatting import name_some
+from emucoll.harness.formatting import join_words
 from emucoll.harness.results.files import (
     FILES_CHANGED,
     NOT_CONFINED,
@@ -51,6 +51,8 @@ OWNER_VARIABLE = "_EMUCOLL_KEPT_FOR"
 """Runs go on only from the changes of those that had the same value, such as the name of a test."""
 _PARENT_VARIABLE = "_EMUCOLL_LAYERS"
 """Names the folder of a command for its other processes, which may be killed and leave theirs."""
+_TEMPORARY_PREFIX = "emucoll-files-"
+"""That of the folder that stands in for a state folder which cannot be written to."""
 _current: ContextVar["Workspace | None"] = ContextVar("workspace", default=None)
 
 
@@ -139,7 +141,7 @@ class Workspace:
         if not changed:
             return
         self.warn(
-            f"{name_some(changed)} changed during the run. Native code that was not confined, or "
+            f"{join_words(changed)} changed during the run. Native code that was not confined, or "
             "another program, has done this.",
             REAL_FILES_CHANGED,
         )
@@ -194,7 +196,12 @@ class Workspace:
             self._make_folder()
         except OSError as error:
             self._unusable_state = f"{self.root} ({error.strerror})"
-            self.root = os.path.realpath(tempfile.mkdtemp(prefix="emucoll-"))
+            self.root = os.path.realpath(tempfile.mkdtemp(prefix=_TEMPORARY_PREFIX))
+            for other in Path(self.root).parent.glob(f"{_TEMPORARY_PREFIX}*"):
+                with suppress(OSError):  # it is in use, has kept changes, or is another user's
+                    if other.lstat().st_uid == os.geteuid() and _remove_dead_commands(str(other)):
+                        (other / "running").rmdir()
+                        other.rmdir()
             self._cleanup.callback(self._remove_temporary_root)
             self._make_folder()
         if self.keeps:
@@ -205,7 +212,7 @@ class Workspace:
         self._cleanup.callback(remove_tree, self.folder)
         with _locked(self.root):
             self._cleanup.enter_context(_locked(self.folder))
-            self._remove_dead_commands()
+            _remove_dead_commands(self.root)
             has_kept = self.kept is not None and os.path.lexists(self.kept)
             if has_kept and (sentence := set_aside_if_outdated(str(self.kept))):
                 self.warn(sentence)
@@ -218,14 +225,6 @@ class Workspace:
         running = f"{self.root}/running"
         os.makedirs(running, mode=0o700, exist_ok=True)
         self.folder = tempfile.mkdtemp(prefix=f"{socket.gethostname()}-", dir=running)
-
-    def _remove_dead_commands(self) -> None:
-        """A lock on a folder may be unknown to other hosts, so each cleans up after itself."""
-        for entry in list(os.scandir(f"{self.root}/running")):
-            if entry.name.startswith(f"{socket.gethostname()}-"):
-                with suppress(OSError), _locked(entry.path, waits=False):
-                    if os.listdir(entry.path):  # or else its command may be about to lock it
-                        remove_tree(entry.path)
 
     def warn(self, text: str, code: str = "kept-apart") -> None:
         """Add a warning, unless it has been given."""
@@ -244,6 +243,18 @@ class Workspace:
                 text = f"emucoll could not keep all changes in {self.kept}: {error.strerror}."
                 self.warn(text)
                 remark(text, "kept-apart", is_urgent=True)
+
+
+def _remove_dead_commands(root: str) -> bool:
+    """Return whether there were any. Other hosts may not see a lock, so each removes its own."""
+    has_removed = False
+    for entry in list(os.scandir(f"{root}/running")):
+        if entry.name.startswith(f"{socket.gethostname()}-"):
+            with suppress(OSError), _locked(entry.path, waits=False):
+                if os.listdir(entry.path):  # or else its command may be about to lock it
+                    remove_tree(entry.path)
+                    has_removed = True
+    return has_removed
 
 
 def _describe_changes(layer: Layer) -> FileChanges:

@@ -77,8 +77,9 @@ class LayerCalls:
         self._written_files: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def _observe(self, operation: str, *paths: str) -> AbstractContextManager[None]:
-        if CURRENT.get() is None and copy_modules_if_imported_by(users_frame()):
-            self.is_import_repeated = True
+        # All ranks share the handlers of `logging`, so one import has to open their files.
+        if CURRENT.get() is None and not is_within("logging"):
+            self.is_import_repeated |= copy_modules_if_imported_by(users_frame())
         return change_to_file(self.has_crash_points, operation, *paths)
 
     def flush_files(self) -> None:

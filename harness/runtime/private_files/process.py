@@ -102,8 +102,8 @@ class ProcessFiles:
     def __init__(self, workspace: Workspace) -> None:
         self.workspace = workspace
         self.unrestricted: UnrestrictedThread | None = None
-        self.worker_calls: LayerCalls | None = None
-        """Those of a worker, which has the layer of its run for as long as it lives."""
+        self.lasting_calls: LayerCalls | None = None
+        """Those for the rest of the process's life, as in a worker, which has the run's layer."""
         self._mounted: _MountedLayer | None = None
         self._after_imports: str | None = None
         """The layer with the kept changes and those of imports, if an import has made any."""
@@ -124,7 +124,7 @@ class ProcessFiles:
     @property
     def calls(self) -> LayerCalls:
         """The functions for files that the user's code has at present."""
-        return self.worker_calls or self._mount().calls
+        return self.lasting_calls or self._mount().calls
 
     def _mount(self) -> _MountedLayer:
         if self._mounted is None:
@@ -136,7 +136,7 @@ class ProcessFiles:
     @property
     def is_inside(self) -> bool:
         """True while the calling thread runs the user's code."""
-        return self.worker_calls is not None or threading.get_ident() in self._threads_inside
+        return self.lasting_calls is not None or threading.get_ident() in self._threads_inside
 
     @contextmanager
     def inside(self) -> Iterator[None]:
@@ -179,14 +179,24 @@ class ProcessFiles:
         with explaining_errors(self.workspace.root):
             if not is_repeated and find_changes(layer):
                 if self._after_imports is None:
-                    self._after_imports = self._copy_of_kept()
+                    self._after_imports = self._copy_layer(self.workspace.kept)
                 move_changes(layer, Layer(self._after_imports))
             remove_tree(layer.folder)
 
-    def _copy_of_kept(self) -> str:
-        copy, kept = Layer(self.workspace.new_layer_folder()), self.workspace.kept
-        if kept is not None and os.path.isdir(kept):
-            tree = Layer(kept).tree
+    def with_changes_of_imports(self, layer: Layer | None) -> Layer | None:
+        """Return all that `run` has to keep. Ranks may write to a log that an import has opened."""
+        if self._after_imports is None or not self.workspace.keeps:
+            return layer
+        with explaining_errors(self.workspace.root):
+            combined = Layer(self._copy_layer(self._after_imports), self.workspace.kept)
+            if layer is not None:
+                move_changes(layer, combined)
+                shutil.copy(layer.journal.location, combined.journal.location)
+        return combined
+
+    def _copy_layer(self, folder: str | None) -> str:
+        copy = Layer(self.workspace.new_layer_folder())
+        if folder is not None and os.path.isdir(tree := Layer(folder).tree):
             shutil.copytree(
                 tree, copy.tree, symlinks=True, copy_function=os.link, dirs_exist_ok=True
             )
@@ -197,6 +207,8 @@ class ProcessFiles:
         mounted, self._mounted = self._mounted, None
         if mounted is not None:
             mounted.close()
+        # A finalizer that runs even later can use no files.
+        self.lasting_calls = LayerCalls(os.devnull, None, direct_paths(os.devnull, os.devnull))
         if self.unrestricted is None:
             self.workspace.close()
         else:
@@ -216,8 +228,8 @@ def files_of_process() -> ProcessFiles | None:
     files = ProcessFiles(Workspace(protection.keeps_changes))
     if path := os.environ.get(SHARED_LAYER_VARIABLE):
         shared: SharedLayer = pickle.loads(Path(path).read_bytes())
-        files.worker_calls = LayerCalls(shared.folder, shared.below, shared.direct)
-        files.worker_calls.layer.confine(shared.confinement)
+        files.lasting_calls = LayerCalls(shared.folder, shared.below, shared.direct)
+        files.lasting_calls.layer.confine(shared.confinement)
         files.confine(shared.confinement, shared.folder)
     else:
         atexit.register(_close_in, os.getpid(), files)

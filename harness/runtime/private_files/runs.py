@@ -36,7 +36,7 @@ def simulating(report: FilesOfRun, has_crash_points: bool) -> Iterator[ProcessFi
     files.calls.has_crash_points = has_crash_points
     with files.inside():
         yield files
-    _finish(files.workspace, files.take_used_layer(), report)
+    _finish(files.workspace, files.with_changes_of_imports(files.take_used_layer()), report)
 
 
 @contextmanager
