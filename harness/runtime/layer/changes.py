@@ -27,6 +27,11 @@ class Change(NamedTuple):
 
 def find_changes(layer: Layer) -> list[Change]:
     """Return how a layer differs from what is below it now."""
+    return [change for change in find_own_entries(layer) if not _is_unchanged(change)]
+
+
+def find_own_entries(layer: Layer) -> list[Change]:
+    """Return the changes, and the layer's copies of files that were only opened for writing."""
     changes, folders = [], ["/"]
     while folders:
         folder = folders.pop()
@@ -37,15 +42,15 @@ def find_changes(layer: Layer) -> list[Change]:
             if before.is_folder and after.is_folder:
                 if layer.tree in after.trees:
                     folders.append(after.path)
-            elif not _is_unchanged(before, after):
+            elif before.location != after.location:
                 changes.append(Change(after.path, before, after))
     return changes
 
 
-def _is_unchanged(before: Entry, after: Entry) -> bool:
-    """A file may have been opened for writing, and closed again."""
+def _is_unchanged(change: Change) -> bool:
+    _, before, after = change
     if not (before.location and after.location):
-        return before.location == after.location
+        return False
     old, new = os.lstat(before.location), os.lstat(after.location)
     if (old.st_mode, old.st_size) != (new.st_mode, new.st_size) or not stat.S_ISREG(old.st_mode):
         return False
@@ -82,9 +87,8 @@ def earlier_files(layer: Layer, change: Change) -> Iterator[tuple[str, bool]]:
                 yield file.path, bool(layer.now.at(file.path).location)
 
 
-def move_changes(layer: Layer, lower: Layer) -> None:
-    """Move all changes into the layer below."""
-    changes = find_changes(layer)
+def move_changes(layer: Layer, changes: list[Change], lower: Layer) -> None:
+    """Move changes of a layer into the one below."""
     for change in changes:
         _fetch_renamed(layer, change)
     for change in changes:

@@ -19,7 +19,7 @@ def keep_changes(layer: Layer, folder: str) -> None:
     """Add the changes of a layer to those in `folder`. Raises OSError."""
     kept = Layer(folder)
     kept.create()
-    move_changes(layer, kept)
+    move_changes(layer, find_changes(layer), kept)
     with open(f"{folder}/state", "w") as file:
         json.dump(_describe(kept), file)
 

@@ -24,7 +24,7 @@ from re import Pattern
 from typing import NamedTuple
 
 from emucoll.errors import UsageError
-from emucoll.harness.runtime.layer.changes import find_changes, move_changes
+from emucoll.harness.runtime.layer.changes import find_changes, find_own_entries, move_changes
 from emucoll.harness.runtime.layer.copying import remove_tree
 from emucoll.harness.runtime.layer.landlock import restrict_writes
 from emucoll.harness.runtime.layer.layer import Layer
@@ -177,10 +177,10 @@ class ProcessFiles:
         if (layer := self.take_used_layer()) is None:
             return
         with explaining_errors(self.workspace.root):
-            if not is_repeated and find_changes(layer):
+            if not is_repeated and (entries := find_own_entries(layer)):  # they may be open
                 if self._after_imports is None:
                     self._after_imports = self._copy_layer(self.workspace.kept)
-                move_changes(layer, Layer(self._after_imports))
+                move_changes(layer, entries, Layer(self._after_imports))
             remove_tree(layer.folder)
 
     def with_changes_of_imports(self, layer: Layer | None) -> Layer | None:
@@ -190,7 +190,7 @@ class ProcessFiles:
         with explaining_errors(self.workspace.root):
             combined = Layer(self._copy_layer(self._after_imports), self.workspace.kept)
             if layer is not None:
-                move_changes(layer, combined)
+                move_changes(layer, find_changes(layer), combined)
                 shutil.copy(layer.journal.location, combined.journal.location)
         return combined
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from emucoll.harness.runtime.layer.changes import move_changes
+from emucoll.harness.runtime.layer.changes import find_changes, move_changes
 from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.overlay import confining
@@ -65,7 +65,7 @@ def test_random_operations_observe_what_the_kernel_shows(
         with confining(layer, plan) as namespace:
             observed = observe(job, name, count, layer, kept, **options_for_child(layer, namespace))
         assert observed == observe(twin, name, count)
-        move_changes(layer, kept)
+        move_changes(layer, find_changes(layer), kept)
     assert observe(job, "end", 0, kept) == observe(twin, "end", 0)
     assert (contents(job), {path: path.lstat().st_mtime_ns for path in job.rglob("*")}) == before
 
