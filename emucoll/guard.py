@@ -2,21 +2,25 @@
 has used them up.
 
 All ranks of a simulation share one process, so a table that is harmless in a real rank can fill the
-machine. A timer therefore samples the process and stops it in an orderly way. The kernel refuses a
-single allocation beyond the limit, which no sample could interrupt.
+machine. A timer therefore samples the process and stops it in an orderly way. No sample can
+interrupt a call of C code, which is left to `emucoll.memory_watcher`.
 """
 
+import atexit
+import ctypes
+import errno
 import math
 import os
-import re
 import resource
 import signal
+import subprocess
 import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context
+from dis import opname
 from functools import cache, lru_cache
 from io import FileIO
 from itertools import takewhile
@@ -25,8 +29,11 @@ from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import ClassVar, NoReturn
 
+from emucoll import memory_watcher
 from emucoll.errors import OverLimit, UsageError
 from emucoll.machine import free_memory, read_machine
+from emucoll.memory_file import create_memory_file
+from emucoll.memory_watcher import INTERRUPTING, LIMIT, SHARED_BEFORE, STAGE, WATCHING
 from emucoll.pace import Pace
 from emucoll.source_files import is_own_file, is_users_file, name_line
 
@@ -46,11 +53,13 @@ _RESERVE_STEP_BYTES = 64 * 2**20
 """The growth after which the free memory is read again, which takes a millisecond."""
 _INTERVAL_S, _LAST_SAMPLES = 0.02, 50
 """Most samples land in the simulator, so it takes some to find the user's line."""
-_HOPELESS_FACTOR = 2
+_CANNOT_FINISH_FACTOR = 2
 """How many times the remaining CPU time a simulation must need to be given up early."""
-_STATM_BYTES = 256
 _MAX_CAUSES = 10
 """A chain of exceptions can be a cycle."""
+_UNDECIDED = 4
+_libc = ctypes.CDLL(None)
+_libc.__errno_location.restype = ctypes.c_void_p
 
 
 def memory_limit_bytes(processes: int = 2, cap_bytes: float = MAX_BYTES) -> float:
@@ -81,19 +90,54 @@ def _recent_free_bytes(_second: int) -> float:
     return _free_bytes()
 
 
-def _used_bytes(statm: FileIO) -> tuple[int, int]:
-    """Return the resident memory of this process, and what counts towards its RLIMIT_DATA."""
-    text = os.pread(statm.fileno(), _STATM_BYTES, 0)  # one call: a sample can interrupt another
-    _, resident, _, _, _, data, _ = map(int, text.split())
-    return resident * resource.getpagesize(), data * resource.getpagesize()
+def _errno() -> ctypes.c_int:
+    """Return the C library's errno of this thread."""
+    return ctypes.c_int.from_address(_libc.__errno_location())
 
 
-def _reserved_bytes() -> tuple[int, int]:
-    """Return the largest and the present address space of this process, or zeros if unknown."""
-    with suppress(OSError, ValueError), FileIO("/proc/self/status") as status:
-        peak, size = re.findall(rb"Vm(?:Peak|Size):\s+(\d+) kB", status.read())
-        return int(peak) * 1024, int(size) * 1024
-    return 0, 0
+def _on_interrupt(number: int) -> None:
+    """Handle the watcher's signal within a call of C code, to which this never returns."""
+    if threading.current_thread() is not threading.main_thread():
+        # This thread may be the one that fills the memory, but only the main one can report.
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
+        while True:
+            _libc.pause()
+    elif Guard.current is not None and Guard.current.error is None:
+        Guard.current.sample(sys._getframe())
+        Guard.current.stop_for_memory()
+
+
+_native_handler = ctypes.CFUNCTYPE(None, ctypes.c_int)(_on_interrupt)
+
+
+@cache
+def _open_gauges(pid: int) -> tuple[int, int]:
+    """They stay open, because a rank's files are emulated, and it may use up all descriptors."""
+    return os.open("/proc/self/statm", os.O_RDONLY), os.open("/proc/meminfo", os.O_RDONLY)
+
+
+@cache
+def _start_watcher(pid: int) -> memoryview:
+    """Start the watcher of this process, once for all its guards. Return the page of both."""
+    with FileIO(create_memory_file("guard")) as page:
+        descriptors = page.fileno(), *_open_gauges(pid)
+        _libc.signal(memory_watcher.INTERRUPT, _native_handler)
+        with suppress(OSError):  # no further process is allowed, but the samples still work
+            watcher = subprocess.Popen(
+                [sys.executable, "-IS", memory_watcher.__file__, *map(str, (pid, *descriptors))],
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                pass_fds=descriptors,
+                process_group=0,  # so that Ctrl-C does not reach it
+            )
+            atexit.register(watcher.wait)
+            atexit.register(watcher.kill)
+        return memory_watcher.map_page(page.fileno())
+
+
+def _print_and_exit(error: OverLimit) -> NoReturn:
+    os.write(2, f"{error}. {error.advice}\n".encode())
+    os._exit(_UNDECIDED)
 
 
 @cache
@@ -131,6 +175,10 @@ class Guard:
     """The limits of the code that is running in this process."""
 
     current: ClassVar["Guard | None"] = None
+    last_resort: ClassVar[Callable[[OverLimit], NoReturn]] = _print_and_exit
+    """Reports the error and ends the process, if a guard without `on_limit` stops the code within a
+    call of C code, which no exception can leave. Whoever owns the process should replace it.
+    """
 
     def __init__(
         self, max_cpu_s: float, max_bytes: float, on_limit: Callable[[OverLimit], NoReturn] | None
@@ -138,19 +186,19 @@ class Guard:
         """See `guarded`."""
         self._max_cpu_s, self._max_bytes, self._on_limit = max_cpu_s, max_bytes, on_limit
         self._began_s = process_time()
-        self._statm = FileIO("/proc/self/statm")
-        """It stays open, because a rank's files are emulated, and it may use up all descriptors."""
-        self._rss_bytes, data_bytes = _used_bytes(self._statm)
+        self._gauges = _open_gauges(os.getpid())
+        self._shared_before_bytes = memory_watcher.shared_bytes(self._gauges[1])
+        self._used_bytes = self._measure_memory()
         # A process that is large already has other work, which is not the simulation's.
-        self._others_bytes = self._rss_bytes if 2 * self._rss_bytes > max_bytes else 0
-        self._reserve_read_at_bytes = self._rss_bytes
+        self._others_bytes = self._used_bytes if 2 * self._used_bytes > max_bytes else 0
+        self._reserve_read_at_bytes = self._used_bytes
         self._reserve_bytes = _RESERVED_SHARE * _recent_free_bytes(int(monotonic()))
-        self._max_data_bytes = data_bytes + max_bytes * (1 + _RESERVED_SHARE)
-        """Libraries reserve more than they use, and the samples should come first."""
-        self._earlier_peak_bytes, _ = _reserved_bytes()
+        self._page = memoryview(bytearray(24)).cast("q")
+        """What this guard and the watcher tell each other, once there is one."""
         self._callers = {frame for frame, _ in walk_stack(sys._getframe())}
         self._last_lines: Counter[str] = Counter()
         self._growth_bytes: Counter[str] = Counter()
+        self._stdout = 1
         self._earlier_rlimit = resource.getrlimit(resource.RLIMIT_DATA)
         self.error: OverLimit | None = None
         """Why the code was stopped."""
@@ -162,18 +210,23 @@ class Guard:
 
     @contextmanager
     def in_force(self) -> Iterator[None]:
-        """Set the kernel's limit and the timer for the time of a block."""
-        with self._statm, ExitStack() as undo:
-            soft, hard = self._earlier_rlimit
-            if self._max_data_bytes < (math.inf if soft == resource.RLIM_INFINITY else soft):
-                resource.setrlimit(resource.RLIMIT_DATA, (int(self._max_data_bytes), hard))
-                undo.callback(resource.setrlimit, resource.RLIMIT_DATA, self._earlier_rlimit)
+        """Set the watcher's limit and the timer for the time of a block."""
+        with ExitStack() as undo:
+            if self._max_bytes < math.inf:
+                self._page = _start_watcher(os.getpid())
+                self._page[STAGE], self._page[SHARED_BEFORE] = WATCHING, self._shared_before_bytes
+                self._page[LIMIT] = int(self._others_bytes + self._max_bytes)
+                undo.callback(self._end_watch)
+            with suppress(OSError):  # there is no stdout
+                self._stdout = os.dup(1)
+                undo.callback(os.close, self._stdout)
             if not any(signal.getitimer(signal.ITIMER_PROF)):  # or else a profiler has that timer
                 handler = signal.signal(signal.SIGPROF, lambda _, frame: self.sample(frame))
                 undo.callback(signal.signal, signal.SIGPROF, handler)
                 signal.siginterrupt(signal.SIGPROF, False)  # native code may not expect EINTR
                 signal.setitimer(signal.ITIMER_PROF, _INTERVAL_S, _INTERVAL_S)
                 undo.callback(signal.setitimer, signal.ITIMER_PROF, 0)
+            _errno().value = 0  # see `is_refused_allocation`
             Guard.current = self
             undo.callback(setattr, Guard, "current", None)
             yield
@@ -189,44 +242,66 @@ class Guard:
     def _innermost_line(self, frames: Iterable[tuple[FrameType, int]]) -> str:
         return interrupted_line(takewhile(lambda entry: entry[0] not in self._callers, frames))
 
+    def _measure_memory(self) -> int:
+        return memory_watcher.used_bytes(*self._gauges, self._shared_before_bytes)
+
     def _sample(self, frame: FrameType | None) -> None:
-        before_bytes, left_s = self._rss_bytes, self._max_cpu_s - process_time() + self._began_s
-        self._rss_bytes, _ = _used_bytes(self._statm)
+        before_bytes, self._used_bytes = self._used_bytes, self._measure_memory()
+        grown_bytes = self._used_bytes - before_bytes
+        left_s = self._max_cpu_s - (process_time() - self._began_s)
         needed_s = 0.0 if self.pace is None else self.pace.least_remaining_s(process_time())
-        is_hopeless = needed_s > _HOPELESS_FACTOR * left_s > 0
-        is_near_end = is_hopeless or left_s < _LAST_SAMPLES * _INTERVAL_S
+        cannot_finish = left_s > 0 and needed_s > _CANNOT_FINISH_FACTOR * left_s
+        is_near_end = cannot_finish or left_s < _LAST_SAMPLES * _INTERVAL_S
+
         # Most samples need no line, and so add next to nothing to the times that a profile takes.
-        is_wanted = is_near_end or self._rss_bytes > before_bytes
-        if is_wanted and (line := self._innermost_line(walk_stack(frame))):
-            self._last_lines[line] += is_near_end
-            self._growth_bytes[line] += self._rss_bytes - before_bytes
-        if self._rss_bytes - self._others_bytes > _STOP_SHARE * self._max_bytes:
-            self.stop_for_memory()
-        has_grown = self._rss_bytes > self._reserve_read_at_bytes + _RESERVE_STEP_BYTES
-        if has_grown and self._max_bytes < math.inf:
-            self._reserve_read_at_bytes = self._rss_bytes
-            # The new context is that of no rank, so it has the real files.
-            if Context().run(_free_bytes) < self._reserve_bytes < math.inf:
-                self._max_bytes = self._rss_bytes
-                self.stop_for_memory()
-        if is_hopeless and self._last_lines.total() >= _LAST_SAMPLES:
+        if is_near_end or grown_bytes > 0:
+            self._note_line(frame, grown_bytes, is_near_end)
+
+        if self._has_used_up_memory():
+            # After a refusal, the line is no longer on the stack, but in the exception under way.
+            self.stop_for_memory(sys.exception() if self.was_refused else None)
+        if cannot_finish and self._last_lines.total() >= _LAST_SAMPLES:
             need = f"would take more than {needed_s / 60:,.1f} min of CPU time at its pace"
             self._stop(OverLimit(need, _most_common(self._last_lines), OverLimit.PACE))
         if left_s < 0:
             self._stop(over_cpu_limit(self._max_cpu_s, _most_common(self._last_lines)))
 
-    def is_near_kernel_limit(self) -> bool:
-        """Return whether the process has reserved so much that an allocation may have failed."""
-        _, data_bytes = _used_bytes(self._statm)
-        # The ranks that got their memory may have returned before one that got none fails.
-        peak_bytes, size_bytes = Context().run(_reserved_bytes)
-        if peak_bytes > self._earlier_peak_bytes:
-            data_bytes += peak_bytes - size_bytes
-        return data_bytes + _RESERVED_SHARE * self._max_bytes > self._max_data_bytes
+    def _note_line(self, frame: FrameType | None, grown_bytes: int, is_near_end: bool) -> None:
+        line = self._innermost_line(walk_stack(frame))
+        if line:
+            self._growth_bytes[line] += grown_bytes
+        if line and is_near_end:
+            self._last_lines[line] += 1
+
+    def _has_used_up_memory(self) -> bool:
+        """Return whether the code has reached its limit, or the machine its reserve."""
+        if (
+            self.was_refused
+            or self._used_bytes - self._others_bytes > _STOP_SHARE * self._max_bytes
+        ):
+            return True
+        has_grown = self._used_bytes > self._reserve_read_at_bytes + _RESERVE_STEP_BYTES
+        if has_grown and self._max_bytes < math.inf:
+            self._reserve_read_at_bytes = self._used_bytes
+            # The new context is that of no rank, so it has the real files.
+            if Context().run(_free_bytes) < self._reserve_bytes < math.inf:
+                self._max_bytes = self._used_bytes  # the error says how much there was
+                return True
+        return False
+
+    @property
+    def was_refused(self) -> bool:
+        """True once the watcher has stepped in, even if the code has freed its memory since."""
+        return self._page[STAGE] != WATCHING
+
+    def _end_watch(self) -> None:
+        self._page[LIMIT] = 0
+        if self.was_refused:
+            resource.setrlimit(resource.RLIMIT_DATA, self._earlier_rlimit)
 
     def stop_for_memory(self, error: BaseException | None = None) -> NoReturn:
         """Stop the code because its memory is used up. `error` is that of a refused allocation."""
-        resource.setrlimit(resource.RLIMIT_DATA, self._earlier_rlimit)  # room to answer
+        self._end_watch()  # room to answer
         line = _most_common(self._growth_bytes)
         if error is not None:
             line = self._innermost_line(reversed(list(walk_tb(error.__traceback__)))) or line
@@ -235,9 +310,29 @@ class Guard:
 
     def _stop(self, error: OverLimit) -> NoReturn:
         self.error = self.error or error
+        if self._on_limit is None and self._page[STAGE] != INTERRUPTING:
+            raise KeyboardInterrupt  # the simulator and the dry run know how to end after this
+        os.dup2(self._stdout, 1)  # it is diverted while a program runs
         if self._on_limit is not None:
             self._on_limit(self.error)
-        raise KeyboardInterrupt  # the simulator and the dry run know how to end after this
+        Context().run(Guard.last_resort, self.error)  # outside of the rank's emulation
+
+
+def is_refused_allocation(error: BaseException) -> bool:
+    """Return whether the running thread got this exception because it was refused memory. What the
+    user's own code raises is its own failure, whatever its type and its words.
+    """
+    # A library such as PyTorch raises a type of its own, but leaves the C library's errno behind.
+    numbers = _errno().value, getattr(error, "errno", None)
+    innermost = error.__traceback__
+    while innermost is not None and innermost.tb_next is not None:
+        innermost = innermost.tb_next
+    if innermost is not None:
+        code = innermost.tb_frame.f_code
+        is_raised = opname[code.co_code[innermost.tb_lasti]] == "RAISE_VARARGS"
+        if is_raised and is_own_file(code.co_filename):
+            return False
+    return isinstance(error, MemoryError) or errno.ENOMEM in numbers
 
 
 def stop_if_out_of_memory(error: BaseException) -> None:
@@ -250,11 +345,10 @@ def stop_if_out_of_memory(error: BaseException) -> None:
     for _ in range(_MAX_CAUSES):
         if cause is None:
             break
-        # This is how the C library and PyTorch's allocator word it.
-        if isinstance(cause, MemoryError) or "allocate memory" in str(cause.args):
+        if is_refused_allocation(cause):
             Guard.current.stop_for_memory(cause)
         cause = cause.__cause__ or cause.__context__
-    if Guard.current.is_near_kernel_limit():
+    if Guard.current.was_refused:
         Guard.current.stop_for_memory()
 
 
@@ -293,8 +387,11 @@ def guarded(
         with guard.in_force():
             try:
                 yield
-            except MemoryError as error:
-                guard.stop_for_memory(error)
+            except Exception as error:
+                stop_if_out_of_memory(error)
+                raise
+            if guard.was_refused:
+                guard.stop_for_memory()
     except BaseException:
         if guard.error is None:
             raise

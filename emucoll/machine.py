@@ -18,6 +18,8 @@ _UNLIMITED_BYTES = 1 << 60
 """Limits of at least this size mean "no limit": cgroup v1 writes that as the largest multiple of a
 page below 2**63.
 """
+_RECLAIMABLE = ("inactive_file", "active_file", "slab_reclaimable")
+"""The caches in memory.stat, which the kernel gives back before it kills a process."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,9 +43,7 @@ class Machine:
     page_bytes: int | None = None
     cgroup_memory_limit_bytes: int | None = None
     cgroup_memory_used_bytes: int | None = None
-    """The memory in use without inactive page cache, which the kernel gives back before it kills a
-    process.
-    """
+    """The memory in use without the caches that the kernel gives back before it kills a process."""
 
     port_low: int | None = None
     port_high: int | None = None
@@ -135,7 +135,7 @@ def read_machine(root: Path = Path("/")) -> Machine:
 
 def least_room(*limits_and_use: tuple[int | None, int | None]) -> int | None:
     """Return the least room that any of the known limits leaves."""
-    rooms = [limit - (used or 0) for limit, used in limits_and_use if limit is not None]
+    rooms = [max(0, limit - (used or 0)) for limit, used in limits_and_use if limit is not None]
     return min(rooms, default=None)
 
 
@@ -401,26 +401,34 @@ def _tightest_limit(levels: Iterator[tuple[int, int]]) -> tuple[int | None, int 
 def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yield (limit, used) in bytes for each memory limit of this process's cgroups, v2 and v1."""
     for group in _cgroup_directories(root, "memory"):
+        stats = _read_memory_stats(group)
         used_v2 = _read_number(group / "memory.current")
         used = used_v2 or _read_number(group / "memory.usage_in_bytes") or 0
-        # The kernel reclaims inactive page cache before it kills a process.
-        working_set = max(0, used - _inactive_file_bytes(group))
-        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):  # the last is of v1
-            limit = _read_number(group / name)
+        # Only the numbers of v1 that begin with "total_" include the group's children.
+        cached = sum(stats.get(f"total_{name}", stats.get(name, 0)) for name in _RECLAIMABLE)
+        working_set = max(0, used - cached)
+        limits = [
+            _read_number(group / "memory.max"),
+            _read_number(group / "memory.limit_in_bytes"),  # v1
+            stats.get("hierarchical_memory_limit"),  # v1, also of parents that are not mounted
+        ]
+        # The kernel only slows a group down above memory.high. One that is there can still grow.
+        high = _read_number(group / "memory.high")
+        if high is not None and high > working_set:
+            limits.append(high)
+        for limit in limits:
             if limit is not None and limit < _UNLIMITED_BYTES:
                 yield limit, working_set
 
 
-def _inactive_file_bytes(group: Path) -> int:
-    """Return the inactive page cache of a group and its children. In v1 that is
-    "total_inactive_file", as "inactive_file" leaves out the children; in v2 "inactive_file"
-    includes them.
-    """
+def _read_memory_stats(group: Path) -> dict[str, int]:
+    """Return the numbers in a group's memory.stat by name."""
     stats = {}
     for line in _read_lines(group / "memory.stat"):
         name, _, value = line.partition(" ")
-        stats[name] = _to_int(value) or 0
-    return stats.get("total_inactive_file", stats.get("inactive_file", 0))
+        if (number := _to_int(value)) is not None:
+            stats[name] = number
+    return stats
 
 
 def _cgroup_pids_limits(root: Path) -> Iterator[tuple[int, int]]:

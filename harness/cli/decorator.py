@@ -15,17 +15,19 @@ import msgspec
 from click.core import ParameterSource
 
 from emucoll import compiling
-from emucoll.errors import HarnessError, Undecided, UsageError
+from emucoll.errors import HarnessError, OverLimit, Undecided, UsageError
+from emucoll.guard import Guard
 from emucoll.harness.cli.help import HELP_SETTINGS, DocumentedCommand
 from emucoll.harness.cli.mistakes import advise, names_script
 from emucoll.harness.cli.output import finish, write_stderr
-from emucoll.harness.exit_codes import OK
+from emucoll.harness.exit_codes import OK, UNDECIDED
 from emucoll.harness.report.failure import render_failure
 from emucoll.harness.report.model import Report
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.schema import Document, RunFailed, RunResult
+from emucoll.harness.runtime.processes.skip_cleanup import end_at_once
 from emucoll.harness.spec.options.option import RANKS, Option, OptionGroups, SpecType
 from emucoll.harness.spec.options.remarks import READING, has_remark
 
@@ -226,6 +228,17 @@ def _run_and_exit(
     invocation = Invocation(
         **{name: values.pop(name) for name in _INVOCATION_OPTIONS if name in values}
     )
+    streams = sys.stdout, sys.stderr
+
+    def fail_at_once(error: OverLimit) -> NoReturn:
+        sys.stdout, sys.stderr = streams  # they are redirected while the user's code runs
+        try:
+            invocation.close()
+            _print(invocation, _report_failure(invocation, document, failure_from_exception(error)))
+        finally:
+            end_at_once(UNDECIDED)
+
+    Guard.last_resort = fail_at_once
     try:
         with closing(invocation), compiling.notifying(invocation.note_compiling):
             output = function(invocation, **values)
@@ -233,6 +246,11 @@ def _run_and_exit(
         output = _report_failure(invocation, document, error.result)
     except (UsageError, HarnessError, Undecided) as error:
         output = _report_failure(invocation, document, failure_from_exception(error))
+    _print(invocation, output)
+
+
+def _print(invocation: Invocation, output: Output) -> NoReturn:
+    """Print a command's output. Ends by SystemExit."""
     if output.stderr:
         write_stderr(output.stderr)
     text = "" if invocation.as_json else invocation.render(output.text)

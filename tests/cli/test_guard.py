@@ -17,6 +17,12 @@ full = pytest.mark.full
 LIMIT = {"EMUCOLL_MEMORY_GIB": "0.6"}
 OWN = """\
 import functools
+import itertools
+import mmap
+import subprocess
+import sys
+
+import numpy as np
 
 from emucoll.formation.tcpstore import TcpStoreRing
 
@@ -35,6 +41,41 @@ def hides_error(store, rank, n):
         at_once()
     except MemoryError as error:
         raise RuntimeError("no table") from error
+
+def one_buffer(store, rank, n):
+    b"x" * 2**31  # one_buffer
+
+def shared_buffer(store, rank, n):
+    np.frombuffer(mmap.mmap(-1, 2**31), np.uint8).fill(1)  # shared_buffer
+
+def many_objects(store, rank, n):
+    list(map(bytearray, itertools.repeat(2**11, 2**20)))  # many_objects
+
+def goes_on(store, rank, n):
+    try:
+        many_objects(store, rank, n)
+    except MemoryError:
+        pass
+
+def reserves(store, rank, n):
+    tables = [np.zeros(2**30, np.uint8) for _ in range(4)]
+    store.barrier("reserved", n)
+
+def child_reserves(store, rank, n):
+    code = "import mmap; mmap.mmap(-1, 2**32, flags=mmap.MAP_PRIVATE)"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+def maps_file(store, rank, n):
+    with open("table", "rb") as file:
+        tables = [mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) for _ in range(64)]
+    for table in tables:
+        sum(table[start] for start in range(0, len(table), 4096))
+
+def speaks_of_memory(store, rank, n):
+    raise RuntimeError("cannot allocate memory for a window")
+
+def raises_memory_error(store, rank, n):
+    raise MemoryError("the pool has no slot left")
 
 class Formation(TcpStoreRing):
     async def form(self, rank, job):
@@ -84,6 +125,10 @@ def line_of(function: str) -> str:
     [
         ("run -np 8 --world virtual --program own:hides_error", "at_once"),
         ("run -np 8 --program own:program", "slowly"),
+        ("run -np 1 --world virtual --program own:one_buffer", "one_buffer"),
+        ("run -np 1 --world virtual --program own:many_objects", "many_objects"),
+        ("run -np 1 --program own:shared_buffer", "shared_buffer"),
+        pytest.param("profile --program own:one_buffer", "one_buffer", marks=full),
         pytest.param("run -np 8 --world virtual --program own:program", "slowly", marks=full),
         pytest.param("run -np 8 --formation own:Formation", "at_once", marks=full),
         pytest.param("run -np 8 --allgather own:allgather", "slowly", marks=full),
@@ -98,6 +143,25 @@ def test_endless_allocation_is_stopped_at_its_line(
     ended = emucoll(*command.split(), "--json", cwd=folder, env=LIMIT)
     assert ended.exit_code == 4
     assert line_of(function) in ended.out.decode() and "0.6 GiB of memory" in ended.out.decode()
+
+
+@pytest.mark.parametrize(
+    ("program", "exit_code"),
+    [
+        ("reserves", 0),
+        ("child_reserves", 0),
+        ("maps_file", 0),
+        ("speaks_of_memory", 1),
+        ("raises_memory_error", 1),
+        ("goes_on", 4),
+    ],
+)
+def test_only_memory_in_use_counts_and_no_words_do(
+    emucoll: Commands, folder: Path, program: str, exit_code: int
+) -> None:
+    (folder / "table").write_bytes(bytes(2**24))
+    flags = "-np", 2, "--world", "virtual", "--program", f"own:{program}"
+    assert emucoll("run", *flags, cwd=folder, env=LIMIT).exit_code == exit_code
 
 
 def test_an_allocation_at_import_is_stopped(emucoll: Commands, folder: Path) -> None:
@@ -143,18 +207,22 @@ try:
     with guarded(max_bytes=2**29):
         stop_if_out_of_memory(AssertionError())
         print("the code has failed")
-        tables = []
         try:
-            while True:
-                tables.append(bytes(2**24))
+            list(map(bytearray, [2**11] * 2**20))
         except MemoryError:
-            tables.clear()
+            pass
         stop_if_out_of_memory(AssertionError())
 except OverLimit as error:
     print(error.limit == error.MEMORY)
 """
     printed = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert printed.splitlines() == ["the code has failed", "True"]
+
+
+def test_a_process_without_a_handler_says_why_it_ends_within_a_call() -> None:
+    program = "from emucoll.guard import guarded\nwith guarded(max_bytes=2**28): b'x' * 2**31"
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert ended.returncode == 4 and "needed more than 0.25 GiB" in ended.stderr
 
 
 def test_code_that_swallows_the_stop_is_stopped_again(tmp_path: Path) -> None:
@@ -193,4 +261,4 @@ def test_a_sample_may_interrupt_another_at_any_call() -> None:
             guard.sample(sys._getframe())
         finally:
             sys.setprofile(None)
-    assert "_used_bytes" in interrupted and guard.error is None
+    assert "_read" in interrupted and guard.error is None

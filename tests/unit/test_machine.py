@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.machine import Machine, read_machine
+from emucoll.machine import Machine, free_memory, read_machine
 
 LIMITS = """\
 Limit                     Soft Limit           Hard Limit           Units
@@ -164,6 +164,22 @@ def test_v2_throttling_counts_as_a_limit(tmp_path: Path) -> None:
     assert (here.cgroup_memory_limit_bytes, here.cgroup_memory_used_bytes) == (400_000, 0)
 
 
+def test_v2_page_cache_is_free(tmp_path: Path) -> None:
+    stat = "anon 50\nactive_file 1400\ninactive_file 100\nslab_reclaimable 10\nshmem 30\n"
+    group = {"memory.max": "1600\n", "memory.current": "1590\n", "memory.stat": stat}
+    files = v2({f"user/job/{name}": text for name, text in group.items()})
+    assert free_memory(read_machine(tree(tmp_path, files))) == 1520
+
+
+@pytest.mark.parametrize(("maximum", "free"), [("800\n", 300), ("499\n", 0)])
+def test_v2_above_its_throttling_has_the_room_to_its_maximum(
+    tmp_path: Path, maximum: str, free: int
+) -> None:
+    group = {"memory.max": maximum, "memory.high": "400\n", "memory.current": "500\n"}
+    files = v2({f"user/job/{name}": text for name, text in group.items()})
+    assert free_memory(read_machine(tree(tmp_path, files))) == free
+
+
 def test_v2_without_limits(tmp_path: Path) -> None:
     files = v2({"user/job/memory.max": "max\n", "user/job/pids.max": "max\n"})
     here = read_machine(tree(tmp_path, files))
@@ -192,6 +208,18 @@ MOUNTS = """\
 39 31 0:36 / /sys/fs/cgroup/pids rw,relatime - cgroup cgroup rw,pids
 41 31 0:38 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw
 """
+
+
+def test_v1_knows_the_limit_of_a_parent_that_is_not_mounted(tmp_path: Path) -> None:
+    stat = "active_file 1\nhierarchical_memory_limit 4000\ntotal_active_file 500\n"
+    files = {
+        "proc/self/cgroup": V1["proc/self/cgroup"],
+        "proc/self/mountinfo": MOUNTS.format(top="/a/b"),
+        "sys/fs/cgroup/memory/memory.limit_in_bytes": "9223372036854771712\n",
+        "sys/fs/cgroup/memory/memory.usage_in_bytes": "1500\n",
+        "sys/fs/cgroup/memory/memory.stat": stat,
+    }
+    assert free_memory(read_machine(tree(tmp_path, files))) == 3000
 
 
 @pytest.mark.parametrize("mounts", [{}, {"proc/self/mountinfo": MOUNTS.format(top="/")}])

@@ -63,7 +63,8 @@ class RankProcess:
         try:
             with self._process.oneshot():
                 status, times = self._process.status(), self._process.cpu_times()
-                self.rss_bytes = self._process.memory_info().rss
+                memory = self._process.memory_info()
+                self.rss_bytes = memory.rss - memory.shared  # mapped files can be dropped
         except psutil.NoSuchProcess:
             return False
         self.peak_rss_bytes = max(self.peak_rss_bytes, self.rss_bytes)

@@ -22,7 +22,7 @@ from emucoll.harness.scaling.project.published import is_miss
 from emucoll.harness.scaling.project.spec import check_sampling
 from emucoll.harness.spec.profiles.clusters import check_simulated_ranks, find_cluster
 from emucoll.harness.spec.suggestions import unknown_name_error
-from emucoll.machine import Machine, read_machine
+from emucoll.machine import Machine, free_memory, read_machine
 
 ALL = "all"
 
@@ -67,10 +67,7 @@ def gallery(
 
 def check_memory(story: Story, n: int, machine: Machine) -> None:
     """Raise PreflightRefused if the machine lacks the memory to replay a story with `n` ranks."""
-    limit, used = machine.cgroup_memory_limit_bytes, machine.cgroup_memory_used_bytes or 0
-    free_in_cgroup = None if limit is None else max(0, limit - used)
-    bounds = (machine.memory_available_bytes, free_in_cgroup)
-    free = min((bound for bound in bounds if bound is not None), default=None)
+    free = free_memory(machine)
     if free is not None and (need := n * story.bytes_per_rank) > free:
         raise PreflightRefused(
             f"reproducing {story.info.name} with {n:,} ranks needs about {format_size(need)} of "

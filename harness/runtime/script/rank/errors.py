@@ -12,6 +12,7 @@ from typing import Literal
 
 import torch.distributed as dist
 
+from emucoll.guard import is_refused_allocation
 from emucoll.harness.runtime.layer.layer import TooLarge
 from emucoll.harness.runtime.layer.limits import lines_with_limits
 from emucoll.harness.runtime.layer.names import has_checkpoint_name
@@ -43,7 +44,6 @@ _FAKE_BACKEND = re.compile(
     r"FakeProcessGroup|Backend fake does not|does not support shrinking|pure virtual function"
 )
 _WRONG_CALL = re.compile(r"(\w+)\.[\w.<>]+\(\) (?:got an unexpected|takes) ")
-_OUT_OF_MEMORY = re.compile(r"can't allocate memory|Cannot allocate memory|bad_alloc")
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _FAILED_WRITE = re.compile(
     r"No space left on device|PytorchStreamWriter failed writing|unexpected pos"
@@ -108,7 +108,7 @@ def _blame(
             return "emulation", str(each)
         if isinstance(each, TooLarge):
             return "emulation", f"{each.strerror}."
-        if isinstance(each, MemoryError) or _OUT_OF_MEMORY.search(str(each)):
+        if is_refused_allocation(each):
             return "memory", _summary(each)
         if getattr(each, "errno", None) in _DISK_FULL or _FAILED_WRITE.search(str(each)):
             return "disk", _summary(each)
@@ -246,10 +246,10 @@ def _lacks_main_guard(error: BaseException, stack: Stack) -> bool:
 
 def describe_failure(error: BaseException) -> Failed:
     """Return the message about an exception that has ended the script."""
+    blame, what = _blame(error)  # first, since reading the sources changes errno
     report = traceback.TracebackException.from_exception(error)
     report.stack[:] = [frame for frame in report.stack if not is_own(frame.filename)]
     lines = "".join(report.format()).splitlines()
-    blame, what = _blame(error)
     is_refused, trust, undecided_reason = (
         any(map(is_refusal, _chain(error))),
         LINK.trust,
