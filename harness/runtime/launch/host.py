@@ -224,7 +224,11 @@ class Host:
         """Start workers and servers, which connect to the controller themselves."""
         for name in request.names:
             process = await self._launcher.start(
-                name, self._token.controller, self._token.credentials, request.uses_engine
+                name,
+                self._token.controller,
+                self._token.credentials,
+                request.uses_engine,
+                request.hash_seeds.get(name),
             )
             self._processes[name] = process
             self._rpc.send(host_messages.Spawned(name=name, pid=process.pid))

@@ -7,7 +7,7 @@ import io
 import re
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -205,7 +205,9 @@ class RemoteSite:
 
     # -- the site
 
-    async def start(self, names: Sequence[str], uses_engine: bool) -> AsyncIterator[Process]:
+    async def start(
+        self, names: Sequence[str], uses_engine: bool, hash_seeds: Mapping[str, int]
+    ) -> AsyncIterator[Process]:
         """Have all hosts start their processes at the same time, and yield each when it runs.
         Raises HarnessError if a host is lost.
         """
@@ -214,7 +216,9 @@ class RemoteSite:
             host, _address = self.places[name]
             by_host.setdefault(host, []).append(name)
         for host, processes in by_host.items():
-            spawn = host_messages.Spawn(names=processes, uses_engine=uses_engine)
+            spawn = host_messages.Spawn(
+                names=processes, uses_engine=uses_engine, hash_seeds=dict(hash_seeds)
+            )
             self.rpc.send(HOST_PREFIX + host, spawn)
         for _ in names:
             # None means that the start was cancelled, or that a host is lost.

@@ -32,6 +32,7 @@ from emucoll.harness.runtime.processes.forkserver_client import (
     shared_fork_server,
     spawn_fork_server,
 )
+from emucoll.harness.runtime.processes.hash_seeds import users_hash_seed
 from emucoll.harness.runtime.processes.helper import log_tail
 from emucoll.harness.runtime.rpc.client import TOKEN_VARIABLE
 from emucoll.harness.runtime.state_machine import ProcessLoss
@@ -118,10 +119,16 @@ class Launcher:
         self._processes: dict[int, Process] = {}
 
     async def start(
-        self, name: str, endpoint: str, token: str, uses_engine: bool = False
+        self,
+        name: str,
+        endpoint: str,
+        token: str,
+        uses_engine: bool = False,
+        hash_seed: int | None = None,
     ) -> Process:
         """Have the fork server start the process `name`, which connects to the controller at
         `endpoint` and shows it `token`. With `uses_engine`, the compiled engine is loaded first.
+        It gets `hash_seed`, unless the user has set one on this host.
         Only one call may be in progress at a time. Raises HarnessError.
         """
         module = self._module_by_role[name.partition(" ")[0]]  # the role of "worker 3" is "worker"
@@ -129,6 +136,8 @@ class Launcher:
             raise HarnessError(f"{name} could not be started: {self._describe_fork_server_exit()}")
         loop = asyncio.get_running_loop()
         environment = {**os.environ, **SINGLE_THREAD_ENV, TOKEN_VARIABLE: token}
+        if users_hash_seed() is not None:
+            hash_seed = None
         cores = sorted(os.sched_getaffinity(0))
         with contextlib.ExitStack() as stack:
             try:
@@ -138,7 +147,14 @@ class Launcher:
                 # If the fork server has ended, `_read_replies` reports that.
                 with contextlib.suppress(ConnectionError):
                     request = ProcessRequest(
-                        name, module, endpoint, os.getcwd(), cores, environment, uses_engine
+                        name,
+                        module,
+                        endpoint,
+                        os.getcwd(),
+                        cores,
+                        environment,
+                        uses_engine,
+                        hash_seed,
                     )
                     request_process(connection, request, log.fileno())
             except OSError as error:

@@ -23,7 +23,7 @@ from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
 from emucoll import compiling
-from emucoll.harness.runtime.processes import skip_cleanup
+from emucoll.harness.runtime.processes import hash_seeds, skip_cleanup
 
 RUN_MODULES = {
     "worker": "emucoll.harness.runtime.tcp.worker",
@@ -46,6 +46,8 @@ class ProcessRequest(NamedTuple):
     cores: list[int]
     environment: dict[str, str]
     uses_engine: bool
+    hash_seed: int | None = None
+    """If given, the process becomes a new interpreter with this seed."""
 
 
 def request_process(connection: socket.socket, request: ProcessRequest, log: int) -> None:
@@ -77,8 +79,18 @@ def serve(control: socket.socket) -> NoReturn:
     request = ForkServer(control).serve()
     if request is None:
         os._exit(0)  # there is no output to flush and nothing to clean up
+    if request.hash_seed is not None:
+        command = [sys.executable, "-P", "-m", __spec__.name]
+        environment = {**request.environment, hash_seeds.VARIABLE: str(request.hash_seed)}
+        os.execve(
+            command[0], [*command, request.module, request.endpoint, request.name], environment
+        )
+    _run_and_exit(request.module, request.endpoint, request.name)
 
-    importlib.import_module(request.module).main(request.endpoint, request.name)
+
+def _run_and_exit(module: str, endpoint: str, name: str) -> NoReturn:
+    """Run a worker or a server in this process."""
+    importlib.import_module(module).main(endpoint, name)
     if skip_cleanup.needs_normal_exit():
         sys.exit()
     skip_cleanup.end_at_once(0)
@@ -254,15 +266,21 @@ def _send_line(run: socket.socket, line: str) -> None:
 
 
 def main() -> None:
-    """Run the fork server in an interpreter of its own. The argument on the command line is the
-    descriptor of its control socket.
+    """Run the fork server in an interpreter of its own, given the descriptor of its control socket.
+    Or else run a process that has its own hash seed, given its module, endpoint and name.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the controller handles Ctrl-C
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # on the way out it kills its children
     gc.disable()
     preload_modules()
     gc.freeze()  # a collection would write to shared pages, and so copy them
-    serve(socket.socket(fileno=int(sys.argv[1])))
+    match sys.argv[1:]:
+        case [control]:
+            signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # it then kills its children
+            serve(socket.socket(fileno=int(control)))
+        case [module, endpoint, name]:
+            del os.environ[hash_seeds.VARIABLE]  # the ranks and their subprocesses must not see it
+            _set_process_name(name)
+            _run_and_exit(module, endpoint, name)
 
 
 if __name__ == "__main__":

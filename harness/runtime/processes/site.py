@@ -25,9 +25,11 @@ class Site(Protocol):
 
     rpc: ControllerSocket
 
-    def start(self, names: Sequence[str], uses_engine: bool) -> AsyncIterator[Process]:
+    def start(
+        self, names: Sequence[str], uses_engine: bool, hash_seeds: Mapping[str, int]
+    ) -> AsyncIterator[Process]:
         """Start these processes, and yield each when it runs. With `uses_engine`, they share the
-        compiled engine. Raises HarnessError.
+        compiled engine. Those in `hash_seeds` get that seed. Raises HarnessError.
         """
 
     def cancel_start(self) -> None:
@@ -71,13 +73,15 @@ class LocalSite:
         self._sources = SourceAddresses(random.Random(secrets.randbits(64)))
         self._source_by_process: dict[str, str] = {}
 
-    async def start(self, names: Sequence[str], uses_engine: bool) -> AsyncIterator[Process]:
+    async def start(
+        self, names: Sequence[str], uses_engine: bool, hash_seeds: Mapping[str, int]
+    ) -> AsyncIterator[Process]:
         """Fork these processes one by one, and yield each. Raises HarnessError."""
         self._expected_names.update(names)  # only these may register with the controller
         for name in names:
             if not self._is_cancelled:
                 yield await self._launcher.start(
-                    name, self.rpc.endpoint, self.rpc.token, uses_engine
+                    name, self.rpc.endpoint, self.rpc.token, uses_engine, hash_seeds.get(name)
                 )
 
     def cancel_start(self) -> None:

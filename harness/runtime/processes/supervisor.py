@@ -6,7 +6,7 @@ events of its own state machine.
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any, TypeVar
 
@@ -106,10 +106,15 @@ class Supervisor(ABC):
             name, message = await self._site.receive()
             self._on_message(name, message)
 
-    async def _start_processes(self, names: Sequence[str], uses_engine: bool = False) -> None:
+    async def _start_processes(
+        self,
+        names: Sequence[str],
+        uses_engine: bool = False,
+        hash_seeds: Mapping[str, int] | None = None,
+    ) -> None:
         """Start these processes, unless all are being stopped. Raises HarnessError."""
         async with self._start_lock:  # the fork server's client handles one request at a time
-            async for process in self._site.start(names, uses_engine):
+            async for process in self._site.start(names, uses_engine, hash_seeds or {}):
                 self._processes[process.name] = process
                 self._pids[process.name] = process.pid
                 self._create_task(self._watch_exit(process))

@@ -86,6 +86,7 @@ class Spawn(msgspec.Struct, frozen=True, kw_only=True, tag="spawn"):
 
     names: list[str]
     uses_engine: bool = False
+    hash_seeds: dict[str, int] = {}
 
 
 class Spawned(msgspec.Struct, frozen=True, kw_only=True, tag="spawned"):

@@ -23,7 +23,7 @@ from emucoll.harness.runtime.rpc.host_messages import HostMessage
 from emucoll.harness.spec.run import Spec
 from emucoll.hosts import Binding, HostName
 
-PROTOCOL = 15
+PROTOCOL = 16
 """The version of the messages. It rises with every change that an older worker would not
 understand.
 """

@@ -48,6 +48,7 @@ from emucoll.harness.runtime.layer.workspace import (
     private_files,
     shorten,
 )
+from emucoll.harness.runtime.processes.hash_seeds import choose_hash_seeds
 from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
 from emucoll.harness.runtime.script.coordinator import Coordinator
 from emucoll.harness.runtime.script.failure import (
@@ -122,7 +123,7 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
         job = _make_job(spec, began_at, layer_spec, locates_memory)
         # A profile makes many runs, and only asks what they cost.
         count = 1 if locates_memory or spec.nranks == 1 else 2
-        job = job._replace(hash_seeds=_choose_hash_seeds(spec.seed, count))
+        job = job._replace(hash_seeds=choose_hash_seeds(spec.seed, count))
         with ExitStack() as stack:
             # The runs of a check overlap, and inotify does not say who has opened a file.
             opens = None if files.is_discarded else stack.enter_context(watching_opens())
@@ -217,13 +218,6 @@ def _attempt_until_settled(
                 "The script ran twice, and may have met the files of its first run."
             )
     return outcome
-
-
-def _choose_hash_seeds(seed: int, count: int) -> tuple[int, ...]:
-    """Return different hash seeds that `--seed` determines; none if the user has fixed one."""
-    if os.environ.get("PYTHONHASHSEED", "") not in ("", "random"):
-        return ()
-    return tuple((seed + index) % 2**32 for index in range(count))
 
 
 def _make_job(spec: Spec, began_at: float, layer: LayerSpec, locates_memory: bool) -> JobSettings:

@@ -31,6 +31,7 @@ from emucoll.harness.runtime.failure.wrong_ring import find_wrong_end
 from emucoll.harness.runtime.outcome import BringUp, Outcome, Placement
 from emucoll.harness.runtime.processes.children import Process
 from emucoll.harness.runtime.processes.forkserver import RUN_MODULES
+from emucoll.harness.runtime.processes.hash_seeds import choose_hash_seeds, users_hash_seed
 from emucoll.harness.runtime.processes.site import LocalSite, Site
 from emucoll.harness.runtime.processes.supervisor import Supervisor
 from emucoll.harness.runtime.ranks.coroutine_gathers import pack_scripts
@@ -184,13 +185,23 @@ class Controller(Supervisor):
         """Start the servers and workers. A failure becomes an event of the run."""
         self._create_task(self._repeat_progress())
         try:
-            await self._start_processes([*self._servers, *self._workers], self._uses_engine)
+            names = [*self._servers, *self._workers]
+            await self._start_processes(names, self._uses_engine, self._hash_seeds())
         except HarnessError as error:
             if not self._stopping:  # otherwise the start was cancelled on purpose
                 self._handle_event(HarnessFailure(str(error)))
             return
         if not self._stopping:
             self._on_pids(self.outcome.pids)
+
+    def _hash_seeds(self) -> dict[str, int]:
+        """Return the workers' seeds by name. Built-in algorithms need none, which saves imports."""
+        if not self._resolved.workload.user_modules:
+            return {}
+        if (fixed := users_hash_seed()) is not None:  # other hosts may not inherit the variable
+            return dict.fromkeys(self._workers, fixed)
+        seeds = choose_hash_seeds(self.spec.seed, len(self._workers))
+        return dict(zip(self._workers, seeds, strict=True))
 
     def _on_start(self, process: Process) -> None:
         self._report_if_joined(process.name)

@@ -245,7 +245,7 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--seed S",
             "Random seed for the contents of the records, for random delays, and for the hashes "
-            "of a script's strings. Default: 1.",
+            "of strings in scripts and workers. Default: 1.",
             COUNT,
             in_sweep={
                 "help": "Random seed for the contents of the records, for random delays and for "
