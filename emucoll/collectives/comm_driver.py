@@ -41,6 +41,8 @@ class NetworkComm(Comm):
         super().__init__(rank.rank, table.n, allgather.ranks_per_host)
         self._rank, self._function = rank, allgather.function
         self._script = unpack_operations(operations)
+        self._postponed: dict[tuple[bool, int], deque[Operation]] = {}
+        """The operations that the function has passed over, by their direction and their peer."""
         self._channels, self._table, self._wrong = channels, table, wrong
         self._corrupted: dict[int, bytearray] = {}
         """Wrong blocks by their position in the table. They are sent on as they were received."""
@@ -53,7 +55,7 @@ class NetworkComm(Comm):
         """Run the rank's function, and wait until the network has taken all that it has sent."""
         await self._function(self)
         self._check_awaited()
-        if (skipped := next(self._script, None)) is not None:
+        if (skipped := self._next_due()) is not None:
             raise self._deviation("returns", skipped)
         if self._unsent and self._send_error is None:
             self._rank.peer = next(iter(self._unsent))
@@ -68,26 +70,44 @@ class NetworkComm(Comm):
             operation = Operation(True, peer, blocks)
             # Messages have no header, so the receiver would misread a send that deviates from the
             # message list.
-            if (expected := next(self._script, None)) != operation:
-                raise self._deviation(str(operation), expected)
+            if (expected := self._take(True, peer)) != operation:
+                raise self._deviation(str(operation), expected or self._next_due())
             self._queue(peer, blocks)
         if self._send_error is not None:
             raise self._send_error
         if source is None:
             return NO_BLOCKS
-        expected = next(self._script, None)
-        if expected is None or expected.is_send or expected.peer != source:
-            raise self._deviation(f"receives from rank {source}", expected)
+        expected = self._take(False, source)
+        if expected is None:
+            raise self._deviation(f"receives from rank {source}", self._next_due())
         self._rank.peer = source
         await self._receive(expected)
         self._have |= expected.blocks
         return expected.blocks
 
+    def _take(self, is_send: bool, peer: int) -> Operation | None:
+        """Return the next send to a peer, or receive from it. The peers may come in another order
+        than in the dry run, whose process had another hash seed for its sets.
+        """
+        if postponed := self._postponed.get((is_send, peer)):
+            return postponed.popleft()
+        for operation in self._script:
+            if operation.peer == peer and operation.is_send == is_send:
+                return operation
+            key = operation.is_send, operation.peer
+            self._postponed.setdefault(key, deque()).append(operation)
+        return None
+
+    def _next_due(self) -> Operation | None:
+        """Return an operation that the function has not made, if there is one."""
+        postponed = (queue[0] for queue in self._postponed.values() if queue)
+        return next(postponed, None) or next(self._script, None)
+
     def _deviation(self, action: str, expected: Operation | None) -> CommMisuse:
         self._rank.peer = None  # the peer of the last receive is not to blame
         return CommMisuse(
             f"{action}, but in the dry run it {expected or 'returns'}. An AllGather must do the "
-            "same each time that it runs",
+            "same each time that it runs, and in each process, although hash() of a string differs",
             self._line,
         )
 

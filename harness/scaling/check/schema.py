@@ -51,6 +51,8 @@ RULES: dict[Rule, str] = {
     "not count as finished for a pass.",
     "less-checked": "A check is inconclusive if the candidate lacks a run or a gate that the base "
     "has, or if a part of the change could not be compared.",
+    "differs-in-processes": "A check is inconclusive if separate processes make other calls than "
+    "simulated ranks, or if both revisions fail only as separate processes.",
     "differs-when-large": "A check is inconclusive if the candidate leaves the base's keys and "
     "values in the store in small jobs, but others in a large one.",
     "unreached-code": "A check is inconclusive if changed code is left that only another size or "
@@ -64,6 +66,7 @@ GATE_BY_RULE: dict[Rule, str] = {
     "unfinished-target": "the candidate finishes the target",
     "skipped-code": "every rank of the target executes all of its code",
     "less-checked": "the candidate has the runs and gates of the base",
+    "differs-in-processes": "real processes do what simulated ranks do",
     "differs-when-large": "the change has the same effect in large jobs",
     "unreached-code": "the changed code has run",
 }

@@ -99,6 +99,13 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         """Return the same run with further arguments, which `spec` does not reflect."""
         return msgspec.structs.replace(self, words=(*self.words, *words))
 
+    def without_options(self, *flags: str) -> "Run":
+        """Return the same run without these options, each of which takes a value."""
+        words = list(self.words)
+        for flag in set(flags).intersection(words):
+            del words[words.index(flag) : words.index(flag) + 2]
+        return msgspec.structs.replace(self, words=tuple(words))
+
     def command(self, nranks: int | None = None, like_profile: bool = False) -> str:
         """Return the command that repeats the run, perhaps with another number of ranks. In a
         profile, the computation of a program takes time.

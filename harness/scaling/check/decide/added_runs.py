@@ -4,23 +4,19 @@ Most of them only have to work. The base makes such a run only if the candidate 
 """
 
 import math
-from collections import Counter
 from itertools import count
 
-from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.failures import has_met_limit
-from emucoll.harness.results.program import ProgramCall
-from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.decide.comparisons import compare_all
 from emucoll.harness.scaling.check.decide.findings import LARGE_RUNS_DONE, Findings, MissingRuns
-from emucoll.harness.scaling.check.decide.records import RunRecord, is_refused
+from emucoll.harness.scaling.check.decide.records import RunRecord, has_crashed, is_refused
 from emucoll.harness.scaling.check.decide.sampled_runs import judge_size
 from emucoll.harness.scaling.check.decide.script_keys import judge_keys
+from emucoll.harness.scaling.check.decide.separate_processes import judge_separate_processes
 from emucoll.harness.scaling.check.decide.small_runs import note_refused_size
 from emucoll.harness.scaling.check.evidence import BOTH_SIDES, Request
 from emucoll.harness.scaling.check.spec import Run
-from emucoll.harness.scaling.profile.size_runs import is_timeout_or_limit
 from emucoll.loading import is_path
 
 _RANKS_PER_HOST = 8
@@ -34,8 +30,6 @@ _MAX_FRUITLESS_S = 20.0
 _LATE, _BRIEFLY_LATE = "60s", "200ms"
 """The delay of a rank in virtual time, and over sockets."""
 _MIN_RESTART_DEADLINE_S = 10
-_SOCKETS_DEADLINE = "20s"
-"""The most that the run with separate processes may take, in which sleeps take real time."""
 _MAX_SUGGESTED_SIZES, _MAX_SUGGESTED_RANKS = 6, 4096
 """How many sizes are tried in order to reach changed code, and how large they may be."""
 _MAX_BOUNDARY_SIZES = 4
@@ -64,8 +58,8 @@ def judge_variants(found: Findings) -> None:
         for rank in (0, 1, first.run.spec.nranks - 1):
             if not found.has_failed:
                 _try_late_rank(found, first, rank)
-    if first.run.workload.makes_own_calls and not found.has_failed:
-        _try_separate_processes(found, first)
+    if first.run.workload.user_modules and not found.has_failed:
+        judge_separate_processes(found, first.run)
     if is_path(first.run.spec.formation) and not found.has_failed:
         _try_second_initialization(found, first.run)
 
@@ -176,13 +170,6 @@ def _keep(found: Findings, record: RunRecord) -> None:
         found.records.append(record)
 
 
-def _has_crashed(result: RunResult) -> bool:
-    """Return whether a run has failed otherwise than by a timeout or by a limit."""
-    if result.error is None or has_met_limit(result) or is_refused(result):
-        return False
-    return not is_timeout_or_limit(result.error) and result.error.code != ErrorCode.DEADLINE
-
-
 def _try_late_rank(found: Findings, first: RunRecord, rank: int) -> None:
     """Fail a crash, but only mention a timeout. Only the user knows how much skew the job has."""
     calls = [call for repeat in first.calls.candidate for call in repeat]
@@ -194,7 +181,7 @@ def _try_late_rank(found: Findings, first: RunRecord, rank: int) -> None:
     has_failed = not (candidate.ok or has_met_limit(candidate) or is_refused(candidate))
     if not (has_failed and found.result("base", run, label).ok):
         return
-    if _has_crashed(candidate):
+    if has_crashed(candidate):
         _try(found, run, label)
     else:
         found.limits.append(
@@ -202,31 +189,6 @@ def _try_late_rank(found: Findings, first: RunRecord, rank: int) -> None:
             f"starts a minute late, as `{run.command()}` shows. To gate that, give --start-skew "
             "the spread of your launcher."
         )
-
-
-def _try_separate_processes(found: Findings, first: RunRecord) -> None:
-    """Find the calls that simulated ranks skip because they share the globals of a module, as with
-    a flag for doing something only once.
-    """
-    spec, label = first.run.spec, "separate processes"
-    options = ["-np", spec.nranks, "--workers", spec.nranks, "--deadline", _SOCKETS_DEADLINE]
-    run = Run(words=("--program", spec.label, *map(str, options)), spec=spec)
-    candidate = found.result("candidate", run, label)
-    if _has_crashed(candidate) and found.result("base", run, label).ok:
-        _try(found, run, label)
-    hidden = _hidden_calls(first.calls.candidate[-1], candidate, spec.nranks)
-    if not hidden:
-        return
-    in_base = _hidden_calls(first.calls.base[-1], found.result("base", run, label), spec.nranks)
-    reason = (
-        f"As a process of its own, every rank calls {hidden[0].operation} at "
-        f"{hidden[0].location}. Simulated ranks share the globals of your modules and skip that "
-        "call, so its cost at the target is unknown."
-    )
-    if len(hidden) > len(in_base):
-        found.gaps.append(("less-checked", reason))
-    else:
-        found.limits.append(reason)
 
 
 def _judge_large_uneven_size(found: Findings, first: RunRecord) -> None:
@@ -251,25 +213,6 @@ def _judge_large_uneven_size(found: Findings, first: RunRecord) -> None:
     if is_compared and (record := RunRecord(run, label).fill(found.evidence)).base:
         comparisons = compare_all(found, found.spec.target_gates, [record])
         found.gates += [comparison.judge() for comparison in comparisons]
-
-
-def _hidden_calls(
-    simulated: list[ProgramCall], separate: RunResult, nranks: int
-) -> list[ProgramCall]:
-    """Return the calls that most ranks make as processes, but only one makes in a simulation."""
-    if not separate.ok or separate.program is None:
-        return []
-    calls, counts = separate.program.calls, Counter[str]()
-    for call in simulated:
-        counts[call.location] += call.calls
-    # The number of calls in a function that polls or races depends on timing.
-    timed = {call.function for call in (*calls, *simulated) if call.retries or call.is_background}
-    return [
-        call
-        for call in calls
-        if call.function not in timed and call.requests
-        if 0 < counts[call.location] * nranks <= 2 * call.calls
-    ]
 
 
 def _is_prime(number: int) -> bool:

@@ -18,6 +18,7 @@ from emucoll.harness.scaling.check.decide.programs import Calls, sends_of
 from emucoll.harness.scaling.check.decide.scripts import ScriptLines
 from emucoll.harness.scaling.check.evidence import CheckEvidence
 from emucoll.harness.scaling.check.spec import Run
+from emucoll.harness.scaling.profile.size_runs import is_timeout_or_limit
 from emucoll.harness.spec.series import series_key, series_names
 
 
@@ -58,6 +59,8 @@ class RunRecord:
     is_optional: bool = False
     """True for a size that was only tried, and that the code may not support."""
     is_at_target: bool = False
+    cause: str = ""
+    """What other runs have shown about the failure."""
 
     @property
     def has_stopped(self) -> bool:
@@ -138,6 +141,13 @@ def is_refused(result: RunResult) -> bool:
     """Return whether emucoll would not make a run. A wrong schedule has the same exit code."""
     code = None if result.error is None else result.error.code
     return result.exit_code == USAGE and code != ErrorCode.WRONG_ALGORITHM
+
+
+def has_crashed(result: RunResult) -> bool:
+    """Return whether a run has failed otherwise than by a timeout or a limit."""
+    if result.error is None or has_met_limit(result) or is_refused(result):
+        return False
+    return not is_timeout_or_limit(result.error) and result.error.code != ErrorCode.DEADLINE
 
 
 def name_runs(runs: Sequence[Run]) -> list[str]:

@@ -243,7 +243,7 @@ def judge_no_run_failed(found: Findings) -> GateResult:
     first, result = failed[0], failed[0].failure
     assert result is not None
     size = pluralize(first.run.spec.nranks, "rank") + f" ({first.series})" * first.is_optional
-    note = f"The run of {size} failed. {first.explain(result)}"
+    note = f"The run of {size} failed. {first.explain(result)} {first.cause}".rstrip()
     assert result.error is not None
     if callers := [line for line in traceback_lines(result.error)[:-1] if line not in note]:
         note += f" It was called from {name_some(list(dict.fromkeys(callers)), _MAX_CALLERS)}."

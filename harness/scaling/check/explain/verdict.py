@@ -78,6 +78,12 @@ _MISSING_EVIDENCE = {
         ErrorCode.UNDECIDED,
         "Test that part in another way. To merge the change without it, add --inconclusive pass.",
     ),
+    GATE_BY_RULE["differs-in-processes"]: _Missing(
+        "Real processes do not behave as the simulated ranks do.",
+        ErrorCode.UNDECIDED,
+        "Replace hash() by a stable function such as zlib.crc32, or keep that state in your own "
+        "modules. To merge the change all the same, add --inconclusive pass.",
+    ),
     GATE_BY_RULE["unreached-code"]: _Missing(
         "Changed code that depends on the size or the rank did not run.",
         ErrorCode.UNDECIDED,
