@@ -9,6 +9,9 @@ pytest loads the plugin wherever emucoll is installed, so it imports the harness
 uses the fixture.
 """
 
+import os
+import shutil
+import socket
 import sys
 import warnings
 from collections.abc import Generator, Iterator
@@ -20,15 +23,15 @@ import pytest
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from emucoll.harness.api import CheckResult, Function, FuzzResult, Law, Option, RunResult
+    from emucoll.harness.api import CheckResult, Function, FuzzResult, Law, Option, RunResult, Spec
     from emucoll.harness.results.schema import Document
 
 _SERIOUS_CODES = {
     # The user's files were harmed, may be, or are not what the user expects.
-    "checkpoint-changed",
     "real-files-changed",
     "not-confined",
     "read-only",
+    "files-not-shared",
     "kept-apart",
     # The test passes without having tested what it was written for.
     "no-process-group",
@@ -38,6 +41,8 @@ _SERIOUS_CODES = {
     "stale-library",
 }
 """The warnings that pytest shows. The others are routine, and would bury these."""
+_kept_for_test: set[str] = set()
+"""The folders in which the runs of the current test have kept their changes."""
 _unreported_checks: list[str] = []
 """A line for each check since pytest's last report."""
 
@@ -78,7 +83,7 @@ class Emucoll:
         results = []
         for spec in api.specs(**options):
             with _reporting() as reported:
-                result = api.run(spec)
+                result = _run_for_this_test(spec)
                 reported.append(result)
             if has_met_limit(result):
                 pytest.skip(render_failure(result))
@@ -156,6 +161,26 @@ class Emucoll:
         return api.law(metric, runs)
 
 
+def _run_for_this_test(spec: "Spec") -> "RunResult":
+    """Make a run that goes on from the changes to files of this test's earlier runs alone."""
+    from emucoll.harness import api
+    from emucoll.harness.runtime.layer.workspace import OWNER_VARIABLE
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(OWNER_VARIABLE, f"{socket.gethostname()} {os.getpid()}")
+        result = api.run(spec)
+    changes = result.file_changes if result.script is None else result.script.file_changes
+    if changes is not None and changes.kept_apart is not None:
+        _kept_for_test.add(os.path.dirname(changes.kept_apart))
+    return result
+
+
+def pytest_runtest_logfinish() -> None:
+    """Discard what the runs of a test have changed in files."""
+    while _kept_for_test:
+        shutil.rmtree(_kept_for_test.pop(), ignore_errors=True)
+
+
 @contextmanager
 def _reporting() -> "Iterator[list[Document]]":
     """Yield a list for the result of the block. Show its serious warnings, or those given so far if
@@ -181,21 +206,9 @@ def _reporting() -> "Iterator[list[Document]]":
 
 def _serious_messages(result: "Document") -> Iterator[str]:
     """Yield what the user has to know about a result, even if the test passes."""
-    from emucoll.harness.results.schema import RunResult
-    from emucoll.harness.results.script import FILES_CHANGED, FileChanges, describe_file_changes
-
     for warning in result.warnings:
         if warning.code in _SERIOUS_CODES:
             yield f"{warning.code}: {warning.text}"
-    if not isinstance(result, RunResult) or result.script is None:
-        return
-    changes = result.script.file_changes or FileChanges()
-    # The command line says this in its verdict, which a test does not print.
-    saved = FileChanges(
-        emulated_checkpoints=changes.emulated_checkpoints, appended=changes.appended
-    )
-    for text in describe_file_changes(saved):
-        yield f"{FILES_CHANGED}: {text}"
 
 
 def _warn(message: str) -> bool:

@@ -27,7 +27,7 @@ from emucoll.harness.report.progress import Progress
 from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.schema import Document, RunFailed, RunResult
-from emucoll.harness.runtime.processes.skip_cleanup import end_at_once
+from emucoll.harness.runtime.processes import file_protection, skip_cleanup
 from emucoll.harness.spec.options.option import RANKS, Option, OptionGroups, SpecType
 from emucoll.harness.spec.options.remarks import READING, has_remark
 
@@ -236,9 +236,11 @@ def _run_and_exit(
             invocation.close()
             _print(invocation, _report_failure(invocation, document, failure_from_exception(error)))
         finally:
-            end_at_once(UNDECIDED)
+            skip_cleanup.end_at_once(UNDECIDED)
 
     Guard.last_resort = fail_at_once
+    if (protection := file_protection.protection) is not None:
+        protection.uses_hosts = bool(values.get("launcher") or values.get("hosts"))
     try:
         with closing(invocation), compiling.notifying(invocation.note_compiling):
             output = function(invocation, **values)
