@@ -117,7 +117,7 @@ def _open_gauges(pid: int) -> tuple[int, int]:
 
 
 @cache
-def _start_watcher(pid: int) -> memoryview:
+def start_watcher(pid: int) -> memoryview:
     """Start the watcher of this process, once for all its guards. Return the page of both."""
     with FileIO(create_memory_file("guard")) as page:
         descriptors = page.fileno(), *_open_gauges(pid)
@@ -213,7 +213,7 @@ class Guard:
         """Set the watcher's limit and the timer for the time of a block."""
         with ExitStack() as undo:
             if self._max_bytes < math.inf:
-                self._page = _start_watcher(os.getpid())
+                self._page = start_watcher(os.getpid())
                 self._page[STAGE], self._page[SHARED_BEFORE] = WATCHING, self._shared_before_bytes
                 self._page[LIMIT] = int(self._others_bytes + self._max_bytes)
                 undo.callback(self._end_watch)

@@ -19,16 +19,17 @@ import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
 import msgspec
 
 from emucoll.code_cache import describe_ignored_files
 from emucoll.collectives.schedule import Schedule
-from emucoll.errors import HarnessError, Undecided, UsageError
+from emucoll.errors import HarnessError, OverLimit, Undecided, UsageError
 from emucoll.formation.base import Formation
 from emucoll.harness.report.progress import Callback
 from emucoll.harness.resilience.ft.schema import FuzzResult
+from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.schema import RunFailed, RunResult
 from emucoll.harness.runtime.object_names import name_objects, search_path_inherited
 from emucoll.harness.runtime.private_files.forked_call import call_in_fork
@@ -145,7 +146,12 @@ def _may_run_users_code(starts_loop: bool) -> Callable[[Callable[_P, _T]], Calla
 
             look_in_working_folder()
             wanted = _choose_protection(function.__name__, bound.arguments)
-            return call_in_fork(call_with, bound.arguments.get("progress"), wanted)
+            try:
+                return call_in_fork(call_with, bound.arguments.get("progress"), wanted)
+            except OverLimit as error:  # the fork had to end within a call of C code
+                if function.__name__ != "run":
+                    raise
+                return cast(_T, failure_from_exception(error, bound.arguments["spec"]))
 
         return call
 

@@ -8,6 +8,7 @@ from types import FrameType
 
 import pytest
 
+from emucoll import api
 from emucoll.guard import Guard
 from tests.cli.command import Commands
 
@@ -162,6 +163,15 @@ def test_only_memory_in_use_counts_and_no_words_do(
     (folder / "table").write_bytes(bytes(2**24))
     flags = "-np", 2, "--world", "virtual", "--program", f"own:{program}"
     assert emucoll("run", *flags, cwd=folder, env=LIMIT).exit_code == exit_code
+
+
+def test_the_python_api_survives_a_call_that_fills_the_memory(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(folder)
+    monkeypatch.setenv("EMUCOLL_MEMORY_GIB", "0.6")
+    result = api.run(api.spec(np=1, world="virtual", program="own:one_buffer"))
+    assert result.exit_code == 4 and line_of("one_buffer") in result.error.what
 
 
 def test_an_allocation_at_import_is_stopped(emucoll: Commands, folder: Path) -> None:

@@ -21,6 +21,7 @@ from multiprocessing.connection import Connection
 from typing import Any, NoReturn, TypeVar
 
 from emucoll.errors import HarnessError
+from emucoll.guard import Guard
 from emucoll.harness.runtime.processes.children import describe_exit
 from emucoll.harness.runtime.processes.file_protection import Protection, protect_files
 from emucoll.harness.runtime.processes.signals import postpone_signals
@@ -101,21 +102,30 @@ def _receive(pipe: Connection, pid: int, progress: Progress | None) -> Any:
 def _serve(
     function: Callable[[Progress], object], pipe: Connection, wanted: Protection
 ) -> NoReturn:
+    known = set(sys.modules)
+
+    def answer(result: object, error: BaseException | None) -> NoReturn:
+        try:
+            signal.signal(signal.SIGINT, signal.SIG_IGN)
+            atexit._run_exitfuncs()  # this keeps or discards the changes to files
+            modules = [
+                name for name in sys.modules if name.startswith("emucoll.") and name not in known
+            ]
+            pipe.send(("answer", (result, error, remarks, modules)))
+        finally:
+            os._exit(0)
+
     try:
         _leave_caller(pipe)
         vars(protect_files()).update(vars(wanted))
-        known, result, error = set(sys.modules), None, None
+        Guard.last_resort = lambda error: answer(None, error)
+        result, error = None, None
         with collecting_remarks() as remarks:
             try:
                 result = function(lambda *report: pipe.send(("progress", report)))
             except BaseException as raised:
                 error = _portable(raised)
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-        atexit._run_exitfuncs()  # this keeps or discards the changes to files
-        modules = [
-            name for name in sys.modules if name.startswith("emucoll.") and name not in known
-        ]
-        pipe.send(("answer", (result, error, remarks, modules)))
+        answer(result, error)
     finally:
         os._exit(0)
 

@@ -23,6 +23,7 @@ from re import Pattern
 from typing import NamedTuple
 
 from emucoll.errors import UsageError
+from emucoll.guard import start_watcher
 from emucoll.harness.runtime.layer.copying import remove_tree
 from emucoll.harness.runtime.layer.landlock import restrict_writes
 from emucoll.harness.runtime.layer.layer import Layer
@@ -192,6 +193,7 @@ def files_of_process() -> ProcessFiles | None:
     global _files
     if _files is not None or (protection := file_protection.protection) is None:
         return _files
+    start_watcher(os.getpid())  # if it started within a layer, it would keep that mounted
     files = ProcessFiles(Workspace(protection.keeps_changes))
     if path := os.environ.get(SHARED_LAYER_VARIABLE):
         shared: SharedLayer = pickle.loads(Path(path).read_bytes())

@@ -7,6 +7,8 @@ A fork keeps its parent's, so only a new interpreter can be given another one.
 import os
 
 VARIABLE = "PYTHONHASHSEED"
+SAME_SEED = {VARIABLE: "1"}
+"""The default for simulations that are compared, in which a set must not have different orders."""
 
 
 def users_hash_seed() -> int | None:

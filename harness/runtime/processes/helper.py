@@ -20,6 +20,7 @@ from typing import IO, TYPE_CHECKING, Any
 from emucoll.errors import HarnessError
 from emucoll.harness.exit_codes import INTERRUPT_SIGNALS
 from emucoll.harness.runtime.processes.file_protection import protect_files
+from emucoll.harness.runtime.processes.hash_seeds import SAME_SEED
 from emucoll.harness.runtime.processes.signals import record_signals
 
 if TYPE_CHECKING:  # only a pool needs `multiprocessing`
@@ -55,6 +56,7 @@ def _spawn(module: str, arguments: Sequence[object], log: IO[bytes]) -> subproce
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=log,
+        env={**SAME_SEED, **os.environ},
         process_group=0,  # so that Ctrl-C reaches only this process
     )
 

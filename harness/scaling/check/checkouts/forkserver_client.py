@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from emucoll.errors import HarnessError
+from emucoll.harness.runtime.processes.hash_seeds import SAME_SEED
 from emucoll.harness.scaling.check.checkouts import forkserver
 
 
@@ -61,7 +62,7 @@ class ForkServer:
             [sys.executable, forkserver.__file__, *modules],
             cwd=folder,
             # Threads of OpenBLAS would not survive a fork.
-            env={**environment, "OPENBLAS_NUM_THREADS": "1"},
+            env={**SAME_SEED, **environment, "OPENBLAS_NUM_THREADS": "1"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,

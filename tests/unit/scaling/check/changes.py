@@ -103,6 +103,24 @@ _STAGGER = """\
     if rank == 1:
         time.sleep(6)
 """
+_SHARDED = """\
+    store.set(f"{len('shard')}/{rank}", 'up')
+    store.get(f"{len('shard')}/{(rank + 1) % world_size}")
+"""
+_ONCE = """\
+    import mimetypes
+    if not mimetypes.inited:
+        mimetypes.init([])
+        store.get("a/0")
+"""
+_POLLS = """\
+    store.add("count", 1)
+    while int(store.get("count")) < world_size:
+        time.sleep(0.05)
+"""
+_ONLY_SIMULATED = """\
+    store.get("never" if os.environ["MASTER_ADDR"].startswith("127.") else "a/0")
+"""
 _RESTARTABLE = """
 from dataclasses import replace
 from emucoll.formation.tcpstore import TcpStoreRing
@@ -186,11 +204,11 @@ CHANGES = {
     "program-other-values": _edited(
         "    store.set(f'offset/{rank}', str(rank * 7))\n", "rank * 7", "rank * 7 & 4095"
     ),
-    "program-shared-globals": _appended(
-        "",
-        "    if not DONE:\n        DONE.append(1)\n        store.get('a/0')\nDONE = []\n",
-        _QUICK,
-    ),
+    "program-hashed-key": _edited(_SHARDED, "len(", "hash(", _QUICK),
+    "program-both-hash": _edited(_SHARDED.replace("len(", "hash("), "'up'", "'ok'", _QUICK),
+    "program-package-state": _appended(_ONCE, _ONCE + "    pass\n", _QUICK),
+    "program-polls": _appended(_POLLS, _POLLS + "    pass\n", _QUICK),
+    "program-hangs-over-sockets": _appended("    store.get('a/0')\n", _ONLY_SIMULATED, _QUICK),
     "program-both-too-slow": _appended(_adds(200), _adds(200) + "    pass\n", _SHORT_BUDGET),
     "program-edge-of-budget": _appended(
         _adds(2), _adds(2) + "    pass\n", "--program mine:main --budget 15s"

@@ -33,7 +33,11 @@ CASES = {
     "program-quadratic-loop": ("fail", "bound"),
     "program-unreached": ("inconclusive", "unreached-code"),
     "program-other-values": ("inconclusive", "differs-when-large"),
-    "program-shared-globals": ("inconclusive", "less-checked"),
+    "program-hashed-key": ("fail", "works"),
+    "program-both-hash": ("inconclusive", "differs-in-processes"),
+    "program-package-state": ("inconclusive", "differs-in-processes"),
+    "program-polls": ("pass", "bound"),
+    "program-hangs-over-sockets": ("inconclusive", "less-checked"),
     "program-both-too-slow": ("inconclusive", "no-projection"),
     "program-edge-of-budget": ("inconclusive", "unfinished-target"),
     "program-skipped-code": ("inconclusive", "skipped-code"),
@@ -148,6 +152,27 @@ def test_a_kept_profile_cannot_fail_a_change(name: str, is_enough: bool) -> None
         for each in evidence.observations
     ]
     assert (next_runs(evidence) is None) == is_enough
+
+
+@pytest.mark.parametrize("name", ["program-hashed-key", "program-both-hash"])
+def test_a_hang_of_separate_processes_names_the_line_and_the_hash_seed(name: str) -> None:
+    note = decide(recorded.load(name)).gates[0].note
+    assert "mine.py:9" in note and "PYTHONHASHSEED" in note
+
+
+def test_a_call_that_simulated_ranks_skip_is_named() -> None:
+    note = decide(recorded.load("program-package-state")).gates[0].note
+    assert "calls of get at mine.py:11 is 8 with separate processes" in note
+
+
+def test_separate_processes_that_were_only_slow_are_not_blamed() -> None:
+    evidence = recorded.load("program-hashed-key")
+    in_base = next(seen for seen in reversed(evidence.observations) if seen.side == "base")
+    evidence.observations = [
+        replace(seen, result=in_base.result) if seen.command == in_base.command else seen
+        for seen in evidence.observations
+    ]
+    assert not decide(evidence).has_failed
 
 
 def test_a_run_with_skipped_statements_does_not_extend_a_pass() -> None:
