@@ -5,9 +5,10 @@ two samples of `emucoll.guard`. A standing limit of the kernel would prevent tha
 pages that are never touched, and subprocesses inherit it. So the watcher steps in only once the
 memory is really in use.
 
-This file is run by its path and imports only the standard library, so that it starts in 10 ms.
+This file is run by its path and imports only the standard library, so that it starts quickly.
 """
 
+import ctypes
 import mmap
 import os
 import resource
@@ -24,6 +25,7 @@ _REFUSE_FACTOR, _INTERRUPT_FACTOR = 1.1, 1.2
 """The multiples of the limit at which those stages begin. The limits of a command add up to 80% of
 the free memory, so that much is still there.
 """
+_PR_SET_PDEATHSIG = 1
 _POLL_S, _REPORT_S = 0.02, 10.0
 _GROWTH_BYTES, _MAX_INTERRUPTS = 16 * 2**20, 32
 """Reporting takes less memory than this, so more shows that a thread is still at work."""
@@ -57,6 +59,7 @@ def used_bytes(statm: int, meminfo: int, shared_before_bytes: int) -> int:
 
 def _watch(pid: int, descriptor: int, statm: int, meminfo: int) -> None:
     """Watch the parent `pid` until it has ended."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     page = map_page(descriptor)
     earlier_rlimit: tuple[int, int] | None = None
     interrupts, interrupted_at_bytes, deadline_s = 0, 0, float("inf")

@@ -106,7 +106,8 @@ class ProcessFiles:
         """Those of a worker, which has the layer of its run for as long as it lives."""
         self._mounted: _MountedLayer | None = None
         self._is_from_dry_run = False
-        self._threads_inside: set[int] = set()
+        self._threads_inside: dict[int, ExitStack] = {}
+        """For each thread within a layer, what leads it out again."""
 
     def confine(self, confinement: Confinement, folder: str) -> None:
         """Confine this process for good, as far as that does not take mounts."""
@@ -143,8 +144,8 @@ class ProcessFiles:
                     before = stack.enter_context(closing(Namespace.of("thread-self")))
                     stack.callback(before.join, working_folder := posix.getcwd())
                     namespace.join(working_folder)
-                self._threads_inside.add(threading.get_ident())
-                stack.callback(self._threads_inside.remove, threading.get_ident())
+                self._threads_inside[threading.get_ident()] = stack
+                stack.callback(self._threads_inside.pop, threading.get_ident())
             yield
 
     def begin(self, is_dry_run: bool = False, is_simulation: bool = False) -> None:
@@ -174,6 +175,8 @@ class ProcessFiles:
 
     def close(self) -> None:
         """Keep or discard the layers."""
+        if (inside := self._threads_inside.get(threading.get_ident())) is not None:
+            inside.close()  # the guard ends the process from within the user's code
         mounted, self._mounted = self._mounted, None
         if mounted is not None:
             mounted.close()
