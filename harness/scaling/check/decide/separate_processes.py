@@ -61,7 +61,12 @@ def judge_separate_processes(found: Findings, first: Run) -> None:
         # The processes may only be slow. Each does at most the work of the one with all ranks.
         work_s = found.evidence.observed("candidate", together)[0].seconds - simulated_s
         run = _over_sockets(first, nranks, deadline_s + nranks * max(1.0, work_s))
+        has_hung = separate.error is not None and separate.error.code == ErrorCode.HANG
         separate = found.result("candidate", run, _SEPARATE)
+        is_quick = found.evidence.observed("candidate", run)[0].seconds < deadline_s / 2
+        if has_hung and separate.ok and is_quick:  # so it was no lack of time
+            reason = f"The ranks hung in one of two runs like `{run.command()}`, as after a race."
+            found.gaps.append(("differs-in-processes", reason))
     if separate.ok:
         _judge_counts(found, simulated, run, together)
     else:

@@ -165,14 +165,20 @@ def test_a_call_that_simulated_ranks_skip_is_named() -> None:
     assert "calls of get at mine.py:11 is 8 with separate processes" in note
 
 
-def test_separate_processes_that_were_only_slow_are_not_blamed() -> None:
+@pytest.mark.parametrize(("seconds", "gaps"), [(25.0, []), (2.0, ["differs-in-processes"])])
+def test_processes_that_finish_at_the_second_try_were_slow_or_have_a_race(
+    seconds: float, gaps: list[str]
+) -> None:
     evidence = recorded.load("program-hashed-key")
     in_base = next(seen for seen in reversed(evidence.observations) if seen.side == "base")
     evidence.observations = [
-        replace(seen, result=in_base.result) if seen.command == in_base.command else seen
+        replace(seen, result=in_base.result, seconds=seconds)
+        if seen.command == in_base.command
+        else seen
         for seen in evidence.observations
     ]
-    assert not decide(evidence).has_failed
+    found = decide(evidence)
+    assert not found.has_failed and [rule for rule, _ in found.gaps] == gaps
 
 
 def test_a_run_with_skipped_statements_does_not_extend_a_pass() -> None:
