@@ -119,7 +119,7 @@ _POLLS = """\
         time.sleep(0.05)
 """
 _ONLY_SIMULATED = """\
-    store.get("never" if os.environ["MASTER_ADDR"].startswith("127.") else "a/0")
+    store.get("never" if open("/proc/self/comm").read().startswith("worker") else "a/0")
 """
 _RESTARTABLE = """
 from dataclasses import replace
