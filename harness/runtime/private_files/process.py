@@ -16,6 +16,7 @@ import posix
 import secrets
 import shutil
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -120,6 +121,7 @@ class ProcessFiles:
             for bypass in confinement.bypasses:
                 with suppress(OSError):  # Landlock can allow only what exists
                     os.makedirs(bypass, exist_ok=True)
+            tempfile.gettempdir()  # it keeps the folder, which it finds by writing to it
             self.unrestricted = UnrestrictedThread()
             restrict_writes(confinement.writable)
 
