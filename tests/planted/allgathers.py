@@ -145,8 +145,8 @@ async def sleeps(comm: Comm) -> None:
 
 
 async def differs_in_a_worker(comm: Comm) -> None:
-    """The dry run is made in the process that the test names in TEST_PID."""
-    is_dry_run = os.environ["TEST_PID"] == str(os.getpid())
+    """The dry run is made in a fork of the process that the test names in TEST_PID."""
+    is_dry_run = os.environ["TEST_PID"] == str(os.getppid())
     await comm.sendrecv(comm.rank ^ 1, comm.rank if is_dry_run or comm.rank == 0 else [])
 
 

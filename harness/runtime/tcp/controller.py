@@ -77,6 +77,10 @@ INTERRUPTED_STOP_S = 1.0
 """The seconds that processes may take to stop when the user has interrupted the run. Slower
 processes are killed: the kernel resets their connections sooner than a busy event loop does.
 """
+INTERPRETERS_START_S = 60.0
+"""The deadline begins once workers with their own hash seeds have imported emucoll, which takes
+each a third of a second of CPU time, or else after this many seconds.
+"""
 PROGRESS_REPEAT_S = 1.0
 """The seconds between two progress reports while the ranks send none."""
 
@@ -178,7 +182,8 @@ class Controller(Supervisor):
                 local = LocalSite(context, self.spec.bind, self.spec.ip, RUN_MODULES)
                 site = stack.enter_context(closing(local))
             self._site = site
-            await self._supervise(self.spec.deadline_s)
+            start_s = INTERPRETERS_START_S if self._hash_seeds() else 0.0
+            await self._supervise(start_s + self.spec.deadline_s)
         reject_if_disk_is_full(self.outcome)
         # Signals that were recorded but not counted came too late for the event loop.
         self.interrupted_late |= len(signals) > self._interrupt_count
@@ -216,6 +221,8 @@ class Controller(Supervisor):
         """
         if self._site.rpc.is_registered(name) and name in self._processes:
             self._handle_event(Joined(name))
+            if self.state.stage is Stage.PREPARING and self._hash_seeds():  # it was the last
+                self._call_later(self.spec.deadline_s, self._on_deadline)
 
     async def _shut_down(self) -> None:
         """Wait until every process has stopped, and kill those that take too long. Then record in
