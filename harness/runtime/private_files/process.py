@@ -16,6 +16,7 @@ import posix
 import secrets
 import shutil
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -24,6 +25,7 @@ from re import Pattern
 from typing import NamedTuple
 
 from emucoll.errors import UsageError
+from emucoll.guard import start_watcher
 from emucoll.harness.runtime.layer.changes import find_changes, find_own_entries, move_changes
 from emucoll.harness.runtime.layer.copying import remove_tree
 from emucoll.harness.runtime.layer.landlock import restrict_writes
@@ -108,7 +110,8 @@ class ProcessFiles:
         self._after_imports: str | None = None
         """The layer with the kept changes and those of imports, if an import has made any."""
         self._is_from_dry_run = False
-        self._threads_inside: set[int] = set()
+        self._threads_inside: dict[int, ExitStack] = {}
+        """For each thread within a layer, what leads it out again."""
 
     def confine(self, confinement: Confinement, folder: str) -> None:
         """Confine this process for good, as far as that does not take mounts."""
@@ -118,6 +121,7 @@ class ProcessFiles:
             for bypass in confinement.bypasses:
                 with suppress(OSError):  # Landlock can allow only what exists
                     os.makedirs(bypass, exist_ok=True)
+            tempfile.gettempdir()  # it keeps the folder, which it finds by writing to it
             self.unrestricted = UnrestrictedThread()
             restrict_writes(confinement.writable)
 
@@ -147,8 +151,8 @@ class ProcessFiles:
                     before = stack.enter_context(closing(Namespace.of("thread-self")))
                     stack.callback(before.join, working_folder := posix.getcwd())
                     namespace.join(working_folder)
-                self._threads_inside.add(threading.get_ident())
-                stack.callback(self._threads_inside.remove, threading.get_ident())
+                self._threads_inside[threading.get_ident()] = stack
+                stack.callback(self._threads_inside.pop, threading.get_ident())
             yield
 
     def begin(self, is_dry_run: bool = False, is_simulation: bool = False) -> None:
@@ -204,6 +208,8 @@ class ProcessFiles:
 
     def close(self) -> None:
         """Keep or discard the layers."""
+        if (inside := self._threads_inside.get(threading.get_ident())) is not None:
+            inside.close()  # the guard ends the process from within the user's code
         mounted, self._mounted = self._mounted, None
         if mounted is not None:
             mounted.close()
@@ -225,6 +231,7 @@ def files_of_process() -> ProcessFiles | None:
     global _files
     if _files is not None or (protection := file_protection.protection) is None:
         return _files
+    start_watcher(os.getpid())  # if it started within a layer, it would keep that mounted
     files = ProcessFiles(Workspace(protection.keeps_changes))
     if path := os.environ.get(SHARED_LAYER_VARIABLE):
         shared: SharedLayer = pickle.loads(Path(path).read_bytes())

@@ -32,6 +32,7 @@ from emucoll.harness.runtime.failure.wrong_ring import find_wrong_end
 from emucoll.harness.runtime.outcome import BringUp, Outcome, Placement
 from emucoll.harness.runtime.processes.children import Process
 from emucoll.harness.runtime.processes.forkserver import RUN_MODULES
+from emucoll.harness.runtime.processes.hash_seeds import choose_hash_seeds, users_hash_seed
 from emucoll.harness.runtime.processes.site import LocalSite, Site
 from emucoll.harness.runtime.processes.supervisor import Supervisor
 from emucoll.harness.runtime.ranks.coroutine_gathers import pack_scripts
@@ -75,6 +76,10 @@ rank: to reset the connections of 98,304 ranks takes about 5 s on two cores.
 INTERRUPTED_STOP_S = 1.0
 """The seconds that processes may take to stop when the user has interrupted the run. Slower
 processes are killed: the kernel resets their connections sooner than a busy event loop does.
+"""
+INTERPRETERS_START_S = 60.0
+"""The deadline begins once workers with their own hash seeds have imported emucoll, which takes
+each a third of a second of CPU time, or else after this many seconds.
 """
 PROGRESS_REPEAT_S = 1.0
 """The seconds between two progress reports while the ranks send none."""
@@ -177,7 +182,8 @@ class Controller(Supervisor):
                 local = LocalSite(context, self.spec.bind, self.spec.ip, RUN_MODULES)
                 site = stack.enter_context(closing(local))
             self._site = site
-            await self._supervise(self.spec.deadline_s)
+            start_s = INTERPRETERS_START_S if self._hash_seeds() else 0.0
+            await self._supervise(start_s + self.spec.deadline_s)
         reject_if_disk_is_full(self.outcome)
         # Signals that were recorded but not counted came too late for the event loop.
         self.interrupted_late |= len(signals) > self._interrupt_count
@@ -187,13 +193,23 @@ class Controller(Supervisor):
         """Start the servers and workers. A failure becomes an event of the run."""
         self._create_task(self._repeat_progress())
         try:
-            await self._start_processes([*self._servers, *self._workers], self._uses_engine)
+            names = [*self._servers, *self._workers]
+            await self._start_processes(names, self._uses_engine, self._hash_seeds())
         except HarnessError as error:
             if not self._stopping:  # otherwise the start was cancelled on purpose
                 self._handle_event(HarnessFailure(str(error)))
             return
         if not self._stopping:
             self._on_pids(self.outcome.pids)
+
+    def _hash_seeds(self) -> dict[str, int]:
+        """Return the workers' seeds by name. Built-in algorithms need none, which saves imports."""
+        if not self._resolved.workload.user_modules:
+            return {}
+        if (fixed := users_hash_seed()) is not None:  # other hosts may not inherit the variable
+            return dict.fromkeys(self._workers, fixed)
+        seeds = choose_hash_seeds(self.spec.seed, len(self._workers))
+        return dict(zip(self._workers, seeds, strict=True))
 
     def _on_start(self, process: Process) -> None:
         self._report_if_joined(process.name)
@@ -205,6 +221,8 @@ class Controller(Supervisor):
         """
         if self._site.rpc.is_registered(name) and name in self._processes:
             self._handle_event(Joined(name))
+            if self.state.stage is Stage.PREPARING and self._hash_seeds():  # it was the last
+                self._call_later(self.spec.deadline_s, self._on_deadline)
 
     async def _shut_down(self) -> None:
         """Wait until every process has stopped, and kill those that take too long. Then record in
