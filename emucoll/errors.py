@@ -15,11 +15,10 @@ a name that is only a little too long is still shown.
 """
 _LONG_LINE = re.compile(r".{2001,}")
 """Matches a line that would fill more than a terminal of 80 by 25 characters."""
-SHARE_TABLES = (
-    "If every rank builds the same table there, build it in a function with `@functools.cache`. "
-    "The simulated ranks then share it, which lets the large job run."
+_ALL_IN_ONE_PROCESS = (
+    "The ranks that share a process here each do that work and keep its result, so the code may "
+    "well be fine on a cluster."
 )
-"""The advice for code that is too slow or too large for all ranks of a simulation together."""
 RAISE_MEMORY_LIMIT = "EMUCOLL_MEMORY_GIB raises the limit."
 
 
@@ -255,7 +254,9 @@ class OverLimit(Undecided):
     @property
     def advice(self) -> str:
         """How to stay within the limit."""
-        advice = [f"Look at {self.line}.", SHARE_TABLES] if self.line else ["Use fewer ranks."]
+        advice = ["Use fewer ranks."]
+        if self.line:
+            advice = [f"Look at {self.line}, or use fewer ranks. {_ALL_IN_ONE_PROCESS}"]
         if self.limit == self.MEMORY:
             advice.append(RAISE_MEMORY_LIMIT)
         return " ".join(advice)

@@ -13,25 +13,31 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import redirect_stdout
+from dataclasses import replace
 from functools import lru_cache, partial
+from time import thread_time
+from types import ModuleType
 from typing import Any, NamedTuple, get_args
 
 from emucoll import torch_checkout
 from emucoll.collectives import ALL_ALLGATHERS, AnyAllGather, CoroutineAllGather
 from emucoll.collectives.schedule import Schedule
-from emucoll.errors import ErrorCode, OverLimit, UsageError
+from emucoll.errors import ErrorCode, OverLimit, Undecided, UsageError
 from emucoll.faulttolerance.views import POLICIES, Policy
 from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation, provides_addresses
 from emucoll.guard import guarded
+from emucoll.imports.copies import UsersModules
+from emucoll.own_algorithms import Finder, OwnFormation, register_formation, with_own_copy
 from emucoll.plans import PLANS
 from emucoll.plans.local import LocalWork
 from emucoll.plans.nccl import MULTIROOT, with_several_roots
 from emucoll.plans.releases import registered_name, with_retries_of
 from emucoll.plans.steps import Gather, Local, Plan, Step
 from emucoll.plans.validation import mistakes
-from emucoll.programs.program import Program, ProgramModules
-from emucoll.source_files import is_users_file, loaded_own_modules
+from emucoll.programs.modules import FirstImport
+from emucoll.programs.program import Program
+from emucoll.source_files import installed_path, is_own_file, is_users_file, loaded_files
 from emucoll.wire.nccl import CheckInLayout
 
 
@@ -78,6 +84,10 @@ _REQUIREMENTS = {
     _INVARIANT: _Requirements({}, ("__call__",)),
 }
 """The attributes and methods that an object of each kind must have."""
+_LONG_IMPORT_S = 0.1
+"""Compiling is a small part of a first import that takes longer. It is then not timed again, which
+would need the memory of its tables twice.
+"""
 _USE_SCRIPT = "\nFor a whole torchrun script, use --script FILE instead of --program."
 
 
@@ -85,6 +95,8 @@ _folder = ""
 """The folder that `look_in` added to the search path; error messages name it."""
 _imported_with: dict[str, set[str]] = {}
 """For each module that the user has named, the modules that its import has added."""
+_users_modules: dict[str, UsersModules] = {}
+"""For each of these that has code for ranks, all of the user's modules that belong to it."""
 
 
 def has_imported_users_code() -> bool:
@@ -189,7 +201,6 @@ def find_program(path: str) -> Program:
     """
     # Imported here, since runs without a program need no greenlets.
     from emucoll.programs.emulation import emulate
-    from emucoll.programs.modules import FirstImport
 
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute:
@@ -198,17 +209,9 @@ def find_program(path: str) -> Program:
             f"program {path!r}: expected package.module:function, as in mine:main{hint}"
         )
     # Import with the patches in place, so that what the module binds at import is emulated too.
-    with emulate(path), (first_import := FirstImport(module_name)).watching():
-        module = _import_module("program", path, module_name)
-    function = _find_attribute("program", path, module, attribute)
-    own_modules = sorted(loaded_own_modules(imported_with([module_name])))
-    modules = ProgramModules(
-        names=tuple(dict.fromkeys([module_name, *own_modules])),
-        copied=first_import.modules_to_copy(),
-        copied_because=first_import.first_question,
-        copied_with_faults=first_import.modules_to_copy_with_faults(own_modules),
-        copyable=first_import.copyable_modules(own_modules),
-    )
+    with emulate(path):
+        modules = _import_for_ranks("program", path)
+    function = _find_attribute("program", path, sys.modules[module_name], attribute)
     return Program.of(path, function, modules)
 
 
@@ -241,7 +244,7 @@ def find_plan(name: str) -> Plan:
                 f"plan {name}: {MULTIROOT} works only with emucoll's own plans. Give your plan the "
                 "formation nccl-multiroot instead."
             )
-        return _checked_plan(name, _load(_PLAN, name))
+        return _with_own_algorithms(name, _checked_plan(name, _load(_PLAN, name)))
     plan = with_retries_of(PLANS[registered_name(name.removesuffix(MULTIROOT)) or name], name)
     return with_several_roots(plan) if name.endswith(MULTIROOT) else plan
 
@@ -278,9 +281,11 @@ def _load(kind: str, path: str) -> Any:
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute:
         raise UsageError(f"{kind} {path!r}: expected package.module:name")
+    if kind in (_FORMATION, _ALLGATHER, _PLAN):
+        _import_for_ranks(kind, path)
     found = _find_attribute(kind, path, _import_module(kind, path, module_name), attribute)
     if kind == _ALLGATHER and (inspect.isroutine(found) or isinstance(found, partial)):
-        return CoroutineAllGather.of(found, attribute)
+        found = CoroutineAllGather.of(found, attribute)
     if isinstance(found, type):
         try:
             found = found()
@@ -290,7 +295,106 @@ def _load(kind: str, path: str) -> Any:
                 f"arguments ({error}). Name an instance instead."
             ) from error
     _check_object(kind, path, found)
+    if kind == _FORMATION:
+        _separate_formation(found, module_name, partial(_find_instance, attribute))
+    if kind == _ALLGATHER and isinstance(found, CoroutineAllGather):
+        return _separate_allgather(found, module_name, partial(_find_instance, attribute))
     return found
+
+
+def _find_instance(attribute: str, module: ModuleType) -> Any:
+    found = getattr(module, attribute)
+    return found() if isinstance(found, type) else found
+
+
+def _separate_formation(formation: Formation, module_name: str, find: Finder) -> None:
+    """Let each rank run a formation of its own, if the class is the user's."""
+    if not type(formation).__module__.startswith("emucoll."):
+        own = OwnFormation(_users_modules[module_name], sys.modules[module_name], find)
+        register_formation(formation, own)
+
+
+def _separate_allgather(
+    allgather: CoroutineAllGather, module_name: str, find: Finder
+) -> CoroutineAllGather:
+    """Return an AllGather whose ranks have modules of their own, if they need them."""
+    modules = _users_modules[module_name]
+    if modules.copied_because is None:
+        return allgather
+
+    def find_function(module: ModuleType) -> Any:
+        found = find(module)
+        return found.function if isinstance(found, CoroutineAllGather) else found
+
+    return replace(allgather, own_copy=with_own_copy(allgather.function, modules, find_function))
+
+
+def _with_own_algorithms(path: str, plan: Plan) -> Plan:
+    """Return the user's plan, with a state of its own for each rank in its algorithms."""
+    module_name, _, attribute = path.partition(":")
+    find_own_plan = partial(_find_instance, attribute)
+
+    def find_schedule(index: int, module: ModuleType) -> Any:
+        return find_own_plan(module).steps[index].schedule
+
+    _separate_formation(plan.formation, module_name, lambda module: find_own_plan(module).formation)
+    steps = list(plan.steps)
+    for index, step in enumerate(steps):
+        if isinstance(step, Gather) and isinstance(step.schedule, CoroutineAllGather):
+            own = _separate_allgather(step.schedule, module_name, partial(find_schedule, index))
+            steps[index] = replace(step, schedule=own)
+    return plan if tuple(steps) == plan.steps else replace(plan, steps=tuple(steps))
+
+
+def shared_modules(module_names: Iterable[str]) -> list[UsersModules]:
+    """Return the modules that ranks share, of the code that has been loaded from these modules."""
+    loaded = (_users_modules[name] for name in dict.fromkeys(module_names))
+    return [modules for modules in loaded if modules.copied_because is None]
+
+
+def _import_for_ranks(kind: str, path: str) -> UsersModules:
+    """Import code that ranks run, and decide whether they can share it. Raises UsageError, and
+    Undecided if they can neither share it nor have copies.
+    """
+    module_name = path.partition(":")[0]
+    with (first_import := FirstImport(module_name)).watching():
+        began_s = thread_time()
+        _import_module(kind, path, module_name)
+        import_s, imported = thread_time() - began_s, imported_with([module_name])
+        modules = UsersModules(module_name, imported)
+        has_packages = any(map(installed_path, loaded_files(imported).values()))
+        if import_s > _LONG_IMPORT_S and not has_packages:
+            modules.import_s = import_s
+        modules.copied_because = first_import.first_question or modules.copied_because
+        if modules.copied_because is not None:
+            _try_copy(kind, path, modules)
+    if first_import.threads and kind != "program":
+        raise Undecided(
+            f"{kind} {path}: its import starts a thread at {min(first_import.threads.values())}, "
+            "and emucoll emulates only the threads of a --program\n"
+            "Start it only outside of emucoll, or let each rank start an asyncio task instead."
+        )
+    _users_modules[module_name] = modules
+    return modules
+
+
+def _try_copy(kind: str, path: str, modules: UsersModules) -> None:
+    """Raise Undecided if a library refuses a second import, as a registry of names does. No real
+    process makes one. Every other failure is left to the ranks.
+    """
+    with redirect_stdout(sys.stderr), guarded():
+        try:
+            modules.take_turn({}, modules.import_root)
+        except (Exception, SystemExit) as error:
+            raised_in = traceback.extract_tb(error.__traceback__)[-1].filename
+            if is_own_file(raised_in) or isinstance(error, OSError | MemoryError):
+                return
+            raise Undecided(
+                f"{kind} {path}: {describe_failure('importing it a second time', error)}\n"
+                f"Each rank needs its own copy of your modules because of {modules.copied_because}"
+                ", but the ranks share installed packages. Let the module skip that step if it "
+                "has been done before."
+            ) from error
 
 
 def forget_loaded() -> None:

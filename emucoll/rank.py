@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
+from types import ModuleType
 from typing import NamedTuple, Protocol
 
 from emucoll.hosts import HostMap, RanksPerHost
@@ -211,6 +212,11 @@ class Rank:
     """The ranks of the group that the rank is bringing up, by their numbers in the whole
     communicator; None while it is in no group.
     """
+
+    formation: object = None
+    """The rank's own instance of the user's formation."""
+    modules: dict[str, ModuleType] | None = None
+    """The rank's own copies of that formation's modules, if it needs any."""
 
     def span(self, name: str, peer: int | str | None = None) -> Span:
         """Return a context manager that times the phase `name`. `peer` is the rank or the server

@@ -12,7 +12,7 @@ import os
 import re
 import sys
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from importlib.machinery import PathFinder
@@ -130,7 +130,9 @@ def loaded_own_modules(names: Iterable[str]) -> dict[str, str]:
     return {name: file for name, file in files if is_own_file(file) and os.path.isfile(file)}
 
 
-def own_modules(roots: Iterable[str]) -> dict[str, str]:
+def own_modules(
+    roots: Iterable[str], is_left_out: Callable[[str, str], bool] = lambda file, name: False
+) -> dict[str, str]:
     """Return the file of each module in `roots`, and of each of the user's own modules that these
     import directly or indirectly, by module name. Of the installed packages, only those of `roots`
     count as the user's own.
@@ -147,7 +149,7 @@ def own_modules(roots: Iterable[str]) -> dict[str, str]:
         parent = name.rpartition(".")[0]
         pending.append(parent)  # importing a module runs the packages above it
         file, folders = _locate(name)
-        if file is None or not os.path.isfile(file):
+        if file is None or not os.path.isfile(file) or is_left_out(file, name):
             continue
         is_named = name.partition(".")[0] in named_packages
         if is_own_file(file) or (is_named and is_users_file(file)):
@@ -190,16 +192,21 @@ def _locate(name: str) -> _Location:
     return _Location(None, [])
 
 
+def parse_source(file: str) -> ast.Module | None:
+    """Return the syntax tree of a file; None for an extension module or a broken one."""
+    try:
+        with warnings.catch_warnings(action="ignore"):  # the import itself shows them
+            return ast.parse(Path(file).read_bytes())
+    except (OSError, SyntaxError, ValueError, RecursionError):
+        return None
+
+
 def _imports_in(file: str, package: str) -> Iterator[str]:
     """Yield the absolute names that a file may import. Some are not modules, such as the `a.b` of
     `from a import b` if `b` is a function.
     """
-    try:
-        with warnings.catch_warnings(action="ignore"):  # the import itself shows them
-            tree = ast.parse(Path(file).read_bytes())
-    except (OSError, SyntaxError, ValueError, RecursionError):
-        return  # an extension module has no source, and a broken module imports nothing
-    for node in ast.walk(tree):
+    tree = parse_source(file)
+    for node in () if tree is None else ast.walk(tree):
         for name in _imported_by(node):
             with suppress(ImportError):  # a relative import that leaves the package
                 yield resolve_name(name, package)

@@ -7,8 +7,8 @@ This module checks each call. Subclasses deliver the messages: the dry run
 import operator
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import cached_property, lru_cache
-from types import CodeType
+from functools import lru_cache
+from types import CodeType, ModuleType
 from typing import Any, TypeAlias
 
 from emucoll.collectives.blocks import Blocks, BlocksLike
@@ -53,6 +53,9 @@ class Comm:
     Saved as `mine.py`, it runs with
     `emucoll run -np 8 --world virtual --cluster ethernet-64 --allgather mine:ring`.
     """
+
+    _modules: dict[str, ModuleType] | None = None
+    """The copies of the user's modules that the rank has from its formation."""
 
     def __init__(self, rank: int, nranks: int, ranks_per_host: RanksPerHost) -> None:
         """emucoll makes one for each rank."""
@@ -202,21 +205,10 @@ def line_of(site: CallSite) -> SourceLine:
     return code.co_filename, next(lines, None) or code.co_firstlineno
 
 
-class _SharedTuple(tuple[Any, ...]):
-    """A tuple that knows its hash, so that `functools.cache` finds a table of the hosts at once."""
-
-    @cached_property
-    def _hash(self) -> int:
-        return tuple.__hash__(self)
-
-    def __hash__(self) -> int:
-        return self._hash
-
-
 @lru_cache(maxsize=4)  # all ranks share the tuples
 def _layout(
     nranks: int, ranks_per_host: RanksPerHost
 ) -> tuple[HostMap, tuple[range, ...], tuple[int, ...]]:
     host_map = HostMap(nranks, ranks_per_host)
-    hosts = _SharedTuple(map(host_map.ranks_of, range(host_map.count)))
-    return host_map, hosts, _SharedTuple(host.start for host in hosts)
+    hosts = tuple(map(host_map.ranks_of, range(host_map.count)))
+    return host_map, hosts, tuple(host.start for host in hosts)

@@ -39,7 +39,7 @@ class NetworkComm(Comm):
         it. `table` has the records of all ranks. Blocks that differ from it are added to `wrong`.
         """
         super().__init__(rank.rank, table.n, allgather.ranks_per_host)
-        self._rank, self._function = rank, allgather.function
+        self._rank, self._function, self._modules = rank, allgather.start, rank.modules
         self._script = unpack_operations(operations)
         self._channels, self._table, self._wrong = channels, table, wrong
         self._corrupted: dict[int, bytearray] = {}

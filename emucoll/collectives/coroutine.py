@@ -32,6 +32,8 @@ class CoroutineAllGather:
     """A description in one line, for `emucoll allgathers`."""
     ranks_per_host: RanksPerHost = 1
     """A run puts its own hosts here (see `emucoll.plans.steps.on_hosts`)."""
+    own_copy: AllGatherFunction | None = None
+    """Runs a rank's own copy of `function`, if that may keep a state."""
 
     frames: ClassVar[Literal["bare"]] = "bare"
     flow: ClassVar[Literal["lockstep"]] = "lockstep"
@@ -53,6 +55,11 @@ class CoroutineAllGather:
             parameters = ", ".join(signature.parameters)
             raise UsageError(f"AllGather {name}: it takes ({parameters}): {expected}") from None
         return cls(function, name)
+
+    @property
+    def start(self) -> AllGatherFunction:
+        """What a rank calls to get its coroutine."""
+        return self.own_copy or self.function
 
     def script(self, n: int) -> Script:
         """Return the messages of `n` ranks. Raises AlgorithmError, OverLimit, TooManyMessages."""
@@ -96,7 +103,7 @@ def forget_scripts() -> None:
 
 
 def _dry_run(allgather: CoroutineAllGather, n: int) -> Script:
-    return DryRun(allgather.name, allgather.function, n, allgather.ranks_per_host).run()
+    return DryRun(allgather.name, allgather.start, n, allgather.ranks_per_host).run()
 
 
 @lru_cache(maxsize=32)

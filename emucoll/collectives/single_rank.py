@@ -143,7 +143,7 @@ class _Run:
 
     def _resume(self, comm: _Comm) -> None:
         if comm.steps is None:
-            comm.steps = self.allgather.function(comm)
+            comm.steps = self.allgather.start(comm)
         # The other ranks stop half-way, so the observer does not hear of them.
         is_observed = comm.rank == self.rank
         if is_observed:

@@ -24,8 +24,8 @@ from emucoll.wire.nccl import (
 
 
 class Formation(Protocol):
-    """A way in which ranks find each other. One instance serves all ranks, so it must not keep
-    any state. A subclass must set `server` and implement `form`.
+    """A way in which ranks find each other. Each rank has an instance of its own. A subclass
+    must set `server` and implement `form`.
 
     Example, in which each rank publishes its address in the store and connects to its successor:
 

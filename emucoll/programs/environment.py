@@ -14,7 +14,7 @@ from typing import Any, NoReturn, TextIO
 
 from emucoll.hosts import host_address, host_name, host_number
 from emucoll.programs.green import suspend
-from emucoll.programs.modules import is_asked_at_import, note_host_name_at_import
+from emucoll.programs.modules import is_asked_at_import
 from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import CURRENT, EmulatedProcess
 from emucoll.programs.usage import calling_line
@@ -194,14 +194,6 @@ def patch_environment(patches: Patches) -> None:
         patches.method(Popen, name, _wait_for_subprocess)
 
 
-class _HostName(Redirect):
-    """A function that returns the host's name, which a module may ask for at import."""
-
-    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        note_host_name_at_import()
-        return super().__call__(*arguments, **keywords)
-
-
 def _host_name_redirects() -> list[Redirect]:
     real_uname, real_getfqdn = os.uname, socket.getfqdn
 
@@ -225,10 +217,10 @@ def _host_name_redirects() -> list[Redirect]:
         return Redirect(real, resolve)
 
     return [
-        _HostName(socket.gethostname, own_name),
-        _HostName(platform.node, own_name),
-        _HostName(real_uname, uname),
-        _HostName(real_getfqdn, getfqdn),
+        Redirect(socket.gethostname, own_name),
+        Redirect(platform.node, own_name),
+        Redirect(real_uname, uname),
+        Redirect(real_getfqdn, getfqdn),
         resolver(socket.gethostbyname),
         resolver(socket.gethostbyname_ex),
         resolver(socket.getaddrinfo),

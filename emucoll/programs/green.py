@@ -7,7 +7,6 @@ loop's own stack. A `DirectWait` spares the coroutine: its events resume the gre
 
 import asyncio
 import ctypes
-import sys
 import types
 from collections.abc import Awaitable, Callable, Generator
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -105,15 +104,12 @@ class GreenThread(greenlet):
         if it has ended.
         """
         process = self.process
-        # Other ranks have put their own copies into `sys.modules` since this thread's last turn.
         shared = process.shared
-        if process.modules is not None:
-            for name in shared.modules_imported_by_each:
-                sys.modules.pop(name, None)
-            sys.modules.update(process.modules)
         shared.begin_turn(process.rank)
         try:
-            return resume(argument)
+            if shared.copied_modules is None or process.modules is None:
+                return resume(argument)
+            return shared.copied_modules.take_turn(process.modules, resume, argument)
         finally:
             self.uncharged_s += shared.end_turn(process.rank)
             self.cpu_s += shared.last_turn_cpu_s

@@ -7,22 +7,20 @@ Only the primitives are emulated. `Event`, `Condition`, `Semaphore`, `Barrier`, 
 import _thread
 import asyncio
 import queue
-import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from emucoll.programs.calls import CallSite
 from emucoll.programs.green import block, handle_signal, let_signals_interrupt
-from emucoll.programs.modules import OwnedByRank, copy_modules_if_imported_by, is_programs_import
 from emucoll.programs.patching import Patches, Redirect, namespace, patchable_modules
 from emucoll.programs.process import CURRENT, EmulatedProcess
 from emucoll.programs.thread_locals import REAL_LOCAL, Local
-from emucoll.source_files import is_installed, is_users_file
+from emucoll.source_files import is_users_file
 
 _REAL_LOCK, _REAL_RLOCK = type(threading.Lock()), type(threading.RLock())
 _REAL_SIMPLE_QUEUE = queue.SimpleQueue
@@ -143,7 +141,6 @@ class SimpleQueue(_PythonSimpleQueue):  # type: ignore[misc]
 
     def __new__(cls, *_arguments: object, **_keywords: object) -> Any:
         """Set the queue up here, since subclasses of the C class need not call `__init__`."""
-        copy_modules_if_imported_by(sys._getframe(1))
         self = super().__new__(cls)
         _PythonSimpleQueue.__init__(self)
         return self
@@ -186,36 +183,18 @@ class _PerRank:
         return _own(self).__exit__(*exception)
 
 
-class _ClassOfStandIns(type):
-    """Supports the idiom `LockType = type(threading.Lock())` at import."""
-
-    real: type
-
-    def __instancecheck__(cls, instance: object) -> bool:
-        return isinstance(instance, cls.real)
-
-
-@cache
-def _stand_in_class(real: type) -> type:
-    return _ClassOfStandIns(real.__name__, (_PerRank,), {"__slots__": (), "real": real})
-
-
 def _own(stand_in: _PerRank) -> Any:
     original, make = object.__getattribute__(stand_in, "_parts")
     process = CURRENT.get()
     return original if process is None else process.own(stand_in, make)
 
 
-class _LockFactory(Redirect):
-    """Makes locks. One that the program makes at import is each rank's own, wherever it is kept."""
+def _new_lock(*_: object) -> Lock:
+    return Lock()
 
-    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        if CURRENT.get() is not None:
-            return self._emulated()
-        lock = self.__wrapped__(*arguments, **keywords)
-        if not is_programs_import(sys._getframe(1)):
-            return lock
-        return _stand_in_class(lock.__class__)(lock, self._emulated)
+
+def _new_rlock(*_: object) -> RLock:
+    return RLock()
 
 
 def patch_locks(patches: Patches) -> None:
@@ -223,9 +202,9 @@ def patch_locks(patches: Patches) -> None:
     patches.rebind(
         [
             # Up to Python 3.12 the first two are the same function.
-            *(_LockFactory(real, Lock) for real in {threading.Lock, _thread.allocate_lock}),
-            *(_LockFactory(real, RLock) for real in (threading.RLock, _REAL_RLOCK)),
-            OwnedByRank(_REAL_SIMPLE_QUEUE, lambda _process: SimpleQueue(), base=SimpleQueue),
+            *(Redirect(real, _new_lock) for real in {threading.Lock, _thread.allocate_lock}),
+            *(Redirect(real, _new_rlock) for real in (threading.RLock, _REAL_RLOCK)),
+            Redirect(_REAL_SIMPLE_QUEUE, lambda _process: SimpleQueue(), base=SimpleQueue),
         ]
     )
     _separate_existing_locks(patches)
@@ -233,7 +212,7 @@ def patch_locks(patches: Patches) -> None:
 
 def _separate_existing_locks(patches: Patches) -> None:
     """Give every rank its own instance of the locks and thread-locals that were made without the
-    patches: those in modules' globals, and in the classes of the user's own modules.
+    patches: those in the globals of installed packages. The user's own modules are copied.
     """
     kinds = {_REAL_LOCK, _REAL_RLOCK, REAL_LOCAL}
     stand_ins: dict[int, _PerRank] = {}  # one for a lock that several modules have imported
@@ -248,14 +227,8 @@ def _separate_existing_locks(patches: Patches) -> None:
 
     for module in patchable_modules():
         names = namespace(module)
-        file, module_name = str(names.get("__file__") or "<frozen>"), str(names.get("__name__"))
-        if not is_users_file(file):
-            continue
-        separate(module, names)
-        if not is_installed(file, module_name):
-            for value in list(names.values()):
-                if issubclass(type(value), type) and vars(value).get("__module__") == module_name:
-                    separate(value, vars(value))
+        if is_users_file(str(names.get("__file__") or "<frozen>")):
+            separate(module, names)
 
 
 def _maker_of(original: object) -> Callable[[], object]:

@@ -1,122 +1,83 @@
-"""Gives each rank its own copy of a program's modules, if one import cannot serve all ranks.
+"""Watches the first import of the user's code, which happens before any rank exists.
 
-`RANK = int(os.environ["RANK"])` at the top of a module is common, and one shared import would give
-all ranks the same value. It would also give them the same `STOP = threading.Event()`. Other
-programs are imported once, which saves time and memory.
+emucoll only inspects its result, or lets the ranks share it if they could not tell. So it must
+leave nothing behind that acts for a rank, such as a signal handler or a running thread.
 """
 
-import importlib
-import logging
-import queue
+import concurrent.futures.thread
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import contextmanager
-from copy import copy
-from functools import cache
-from importlib.machinery import ModuleSpec
-from types import CodeType, FrameType, ModuleType
+from types import FrameType
 from typing import Any
 
 from emucoll.programs.calls import innermost_users_frame
-from emucoll.programs.patching import Patches, Redirect, namespace
-from emucoll.programs.process import EmulatedProcess
-from emucoll.source_files import is_installed, is_own_file, is_users_file
+from emucoll.programs.patching import Patches, namespace
+from emucoll.source_files import is_installed, is_users_file, name_line
 
-STATEFUL_CLASSES = (
-    *(threading.Thread, threading.Event, threading.Condition, threading.Semaphore),
-    *(threading.BoundedSemaphore, threading.Barrier, threading.Timer),
-    *(queue.Queue, ThreadPoolExecutor),
-)
-"""One of these that is made at import would connect all ranks, and would wait on real locks."""
-_LOGGING_CLASSES = (logging.Filterer, logging.Filter, logging.Formatter, logging.LoggerAdapter)
 _first_import: "FirstImport | None" = None
 
 
 class FirstImport:
-    """Watches the import of a program, which happens before any rank exists."""
+    """What the user's own code does while it is imported."""
 
     def __init__(self, module_name: str) -> None:
         self._package = module_name.partition(".")[0]
-        self._known_before = set(sys.modules)
-        self._askers: set[str] = set()
-        """The top-level packages whose code has asked for something that is a rank's own."""
         self.first_question: str | None = None
-        """The `file:line` at which that happened first."""
+        """The `file:line` that has first asked for something that is a rank's own."""
+        self.threads: dict[threading.Thread, str] = {}
+        """The threads that it has started, each with the `file:line`."""
+        self._has_ended = False
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Return the context in which to import the program."""
+        """Return the context in which to import the code."""
         global _first_import
-        _first_import = self
+        outer, _first_import = _first_import, self
+        start = threading.Thread.start
         try:
             with Patches() as patches:
-                for cls in STATEFUL_CLASSES:
-                    patches.set(cls, "__init__", _noting_caller(vars(cls)["__init__"]))
+                patches.set(threading.Thread, "start", lambda thread: self._start(thread, start))
                 yield
         finally:
-            _first_import = None
+            _first_import, self._has_ended = outer, True
+            for thread in self.threads:  # at its exit, Python would wait for those of a pool
+                concurrent.futures.thread._threads_queues.pop(thread, None)  # type: ignore[attr-defined]
 
-    def own_package(self, frame: FrameType | None) -> str | None:
-        """Return a frame's top-level package; None for Python's own and for libraries."""
+    def is_own(self, frame: FrameType | None) -> bool:
+        """Return whether a frame runs the user's own code, and not Python's or a library's."""
         if frame is None or not is_users_file(frame.f_code.co_filename):
-            return None
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        is_library = package != self._package and is_installed(frame.f_code.co_filename, package)
-        return None if is_library else package
-
-    def note_question(self, frame: FrameType | None) -> bool:
-        """Record the frame's package and return True, if it is the program's own."""
-        if frame is None or (package := self.own_package(frame)) is None:
             return False
-        self._askers.add(package)
-        self.first_question = self.first_question or f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        return True
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        return package == self._package or not is_installed(frame.f_code.co_filename, package)
 
-    def note_host_name(self, frame: FrameType | None) -> None:
-        """Record that a frame has asked for the host's name, unless it is a logger of another
-        package. A wrong name in its lines is not worth a copy of that package for each rank.
+    def _start(self, thread: threading.Thread, start: Any) -> None:
+        """Start a real thread, for which the import may wait. No thread can be killed, so this one
+        stops for good at its first line after the import.
         """
-        is_logger = frame is not None and isinstance(frame.f_locals.get("self"), _LOGGING_CLASSES)
-        if not is_logger or self.own_package(frame) == self._package:
-            self.note_question(frame)
+        frame = innermost_users_frame()
+        if frame is not None and self.is_own(frame):
+            self.threads[thread], run = _line_of(frame), thread.run
 
-    def modules_to_copy(self) -> dict[str, ModuleType]:
-        """Return the modules that each rank has to import for itself: none, or all new ones that
-        lie beside the program or beside a module that has asked.
-        """
-        return self._modules_beside({self._package, *self._askers}) if self._askers else {}
+            def run_traced() -> None:
+                sys.settrace(self._stop_after_import)
+                run()
 
-    def modules_to_copy_with_faults(self, own_modules: Iterable[str]) -> dict[str, ModuleType]:
-        """Return all of the user's modules if some lie in another folder than the program, as a
-        checkout of a library does. A restart must reset their state, too.
-        """
-        packages = {name.partition(".")[0] for name in own_modules} | {self._package}
-        if len({root_of(package) for package in packages}) == 1:
-            return self.modules_to_copy()
-        return self.copyable_modules(own_modules)
+            vars(thread).update(run=run_traced, _daemonic=True)
+        start(thread)
 
-    def copyable_modules(self, own_modules: Iterable[str]) -> dict[str, ModuleType]:
-        """Return all of the user's modules. One that was imported before the program may have been
-        configured since, so it is left out.
-        """
-        packages = {name.partition(".")[0] for name in own_modules} | {self._package}
-        return self._modules_beside(packages | self._askers)
+    def _stop_after_import(self, frame: FrameType, _event: str, _value: object) -> Any:
+        # Within a library, the thread may hold a lock that others need.
+        if frame.f_code.co_filename != threading.__file__ and not self.is_own(frame):
+            return None
+        if self._has_ended:
+            threading.Event().wait()
+        return self._stop_after_import
 
-    def _modules_beside(self, packages: set[str]) -> dict[str, ModuleType]:
-        roots = {root_of(package) for package in packages}
-        for name in sys.modules.keys() - self._known_before:
-            root = root_of(package := name.partition(".")[0])
-            if root and root in roots and not is_installed(root, package):
-                packages.add(package)
-        return {
-            name: module
-            for name, module in sys.modules.items()
-            if name.partition(".")[0] in packages
-            and name not in self._known_before
-            and not str(namespace(module).get("__file__")).endswith(".so")
-        }
+
+def _line_of(frame: FrameType) -> str:
+    return name_line((frame.f_code.co_filename, frame.f_lineno))
 
 
 def root_of(package: str) -> str:
@@ -126,88 +87,16 @@ def root_of(package: str) -> str:
     return str(location).rpartition("/")[0]
 
 
-def is_own_module(spec: ModuleSpec) -> bool:
-    """Return whether a module is a Python file of the user's."""
-    file = spec.origin or ""
-    return file.endswith(".py") and is_own_file(file) and not is_installed(file, spec.name)
-
-
-def is_programs_import(frame: FrameType | None) -> bool:
-    """Return whether a frame runs the program's own code at its first import."""
-    return _first_import is not None and _first_import.own_package(frame) is not None
-
-
 def copy_modules_if_imported_by(frame: FrameType | None) -> bool:
-    """Return `is_programs_import(frame)`. If it is True, each rank will import its own modules."""
-    return _first_import is not None and _first_import.note_question(frame)
+    """Return whether a frame runs the user's own code at its first import. If so, each rank will
+    import its own modules.
+    """
+    if frame is None or _first_import is None or not _first_import.is_own(frame):
+        return False
+    _first_import.first_question = _first_import.first_question or _line_of(frame)
+    return True
 
 
 def is_asked_at_import() -> bool:
-    """Return whether the program's own code is reading a rank's identity at first import."""
-    return _first_import is not None and _first_import.note_question(innermost_users_frame())
-
-
-def note_host_name_at_import() -> None:
-    """Have the modules copied if the program's own code is asking for its host at first import."""
-    if _first_import is not None:
-        _first_import.note_host_name(innermost_users_frame())
-
-
-class OwnedByRank(Redirect):
-    """Makes something that ranks must not share, so a call at import has the modules copied."""
-
-    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        """See Redirect."""
-        copy_modules_if_imported_by(sys._getframe(1))
-        return super().__call__(*arguments, **keywords)
-
-
-def _noting_caller(constructor: Callable[..., None]) -> Callable[..., None]:
-    def construct(*arguments: object, **keywords: object) -> None:
-        copy_modules_if_imported_by(sys._getframe(1))
-        constructor(*arguments, **keywords)
-
-    return construct
-
-
-class ModuleCopier:
-    """An entry of `sys.meta_path` that imports modules again from code that is compiled once."""
-
-    def __init__(self, originals: Mapping[str, ModuleType], patches: Patches) -> None:
-        """Stay in place until `patches` is closed, which also puts the originals back."""
-        self._originals = originals
-        self._code: Callable[[str], CodeType] = cache(self._compile)
-        sys.meta_path.insert(0, self)
-        patches.callback(sys.meta_path.remove, self)
-        patches.callback(sys.modules.update, originals)
-
-    def import_for(self, process: EmulatedProcess, module_name: str) -> ModuleType:
-        """Import the program's module for the running rank, and return it."""
-        for name in (*self._originals, *process.shared.modules_imported_by_each):
-            sys.modules.pop(name, None)
-        module = importlib.import_module(module_name)
-        process.modules = {
-            name: sys.modules[name] for name in self._originals if name in sys.modules
-        }
-        return module
-
-    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
-        """See `importlib.abc.MetaPathFinder`."""
-        spec: ModuleSpec | None = getattr(self._originals.get(name), "__spec__", None)
-        if spec is None or not spec.has_location or not hasattr(spec.loader, "get_code"):
-            return None  # Python finds it as before
-        spec = copy(spec)
-        spec.loader = self  # type: ignore[assignment]
-        return spec
-
-    def create_module(self, _spec: ModuleSpec) -> None:
-        """See `importlib.abc.Loader`."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        """See `importlib.abc.Loader`."""
-        exec(self._code(module.__name__), vars(module))
-
-    def _compile(self, name: str) -> CodeType:
-        spec: Any = self._originals[name].__spec__
-        code: CodeType = spec.loader.get_code(name)
-        return code
+    """Return whether the user's own code is reading a rank's identity at its first import."""
+    return _first_import is not None and copy_modules_if_imported_by(innermost_users_frame())

@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 
 from emucoll.programs.clocks import is_seconds, pause
 from emucoll.programs.locks import Lock
-from emucoll.programs.modules import OwnedByRank
 from emucoll.programs.patching import Patches, Redirect
 from emucoll.programs.process import CURRENT, EmulatedProcess
 
@@ -29,8 +28,8 @@ def patch_polling(patches: Patches) -> None:
     patches.rebind(
         [
             Redirect(_real_select, _select),
-            OwnedByRank(_real_poll, lambda _process: _Poll(_real_poll())),
-            OwnedByRank(_real_epoll, lambda _, *sizes, **keys: _Epoll(_real_epoll(*sizes, **keys))),
+            Redirect(_real_poll, lambda _process: _Poll(_real_poll())),
+            Redirect(_real_epoll, lambda _, *sizes, **keys: _Epoll(_real_epoll(*sizes, **keys))),
         ]
     )
 

@@ -8,11 +8,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from socket import socket
 from time import perf_counter, thread_time
-from types import ModuleType
-from typing import Any, Protocol, TypeAlias
+from typing import Any, ClassVar, Protocol, TypeAlias
 from weakref import WeakKeyDictionary, ref
 
 from emucoll.hosts import HostMap
+from emucoll.imports.copies import Copies, UsersModules
 from emucoll.net.waits import DirectTask
 from emucoll.programs.calls import CallLog, CallSite
 from emucoll.programs.ports import PortTable
@@ -56,6 +56,8 @@ class Connection(Protocol):
 class Shared:
     """What the ranks of one worker, or of one simulation, have in common."""
 
+    is_profiled: ClassVar[bool] = False
+    """Whether a profile measures what the ranks compute, by its own means."""
     job: Job
     hosts: HostMap
     is_virtual: bool
@@ -87,8 +89,8 @@ class Shared:
     """Starts a new store. It is set while the store has ended with that rank."""
     sends_signals: bool = False
     """Whether a fault may have to interrupt a sleep."""
-    modules_imported_by_each: set[str] = field(default_factory=set)
-    """The modules that each rank imports for itself, but not before it needs them."""
+    copied_modules: UsersModules | None = None
+    """The user's modules, if each rank imports them for itself."""
     usage: Usage = field(default_factory=Usage)
     sockets: "WeakKeyDictionary[socket, EmulatedProcess]" = field(default_factory=WeakKeyDictionary)
     """The plain sockets of a run with faults."""
@@ -210,7 +212,7 @@ class EmulatedProcess:
         """The variables that the rank has set, or deleted (None)."""
         self.main_thread: Any = None
         """What `threading.main_thread` returns, once it has been asked for."""
-        self.modules: dict[str, ModuleType] | None = None
+        self.modules: Copies | None = None
         """The rank's own copies of modules, which are in `sys.modules` while it runs."""
         self.partial_line = ""
         """What the rank has printed since its last line break."""

@@ -1,37 +1,19 @@
 """A user's program: its function, and what it needs of the machine."""
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from types import ModuleType
 from typing import Any
 
 from emucoll.errors import UsageError
 from emucoll.formation.base import Formation
+from emucoll.imports.copies import UsersModules
 from emucoll.plans.steps import Plan
 from emucoll.programs.calls import PROGRAM as PROGRAM
 from emucoll.rank import Job, Rank, Ring
 
 NO_SERVER = "none"
 SIGNATURES = "`def {0}(store, rank, world_size)` or `async def {0}(rank, world_size)`"
-
-
-@dataclass(frozen=True, kw_only=True)
-class ProgramModules:
-    """The user's modules that a program has imported."""
-
-    names: tuple[str, ...] = ()
-    """All of them, beginning with the program's own."""
-    copied: Mapping[str, ModuleType] = field(default_factory=dict)
-    """Those that each rank imports for itself (see `emucoll.programs.modules`)."""
-    copied_because: str | None = None
-    """The `file:line` that has made these copies necessary."""
-    copied_with_faults: Mapping[str, ModuleType] = field(default_factory=dict)
-    """Those that each process imports for itself in a small job with faults."""
-    copyable: Mapping[str, ModuleType] = field(default_factory=dict)
-    """Those that each rank could import for itself."""
-    imported_later: set[str] = field(default_factory=set)
-    """The names of those that ranks have imported inside a function, in any run of this process."""
 
 
 @dataclass(frozen=True)
@@ -42,10 +24,10 @@ class Program:
     """`module:function`, as the user has named it."""
     function: Callable[..., Any]
     is_async: bool
-    modules: ProgramModules = field(default_factory=ProgramModules, compare=False)
+    modules: UsersModules = field(compare=False)
 
     @classmethod
-    def of(cls, path: str, function: object, modules: ProgramModules) -> "Program":
+    def of(cls, path: str, function: object, modules: UsersModules) -> "Program":
         """Return the program of the function that was loaded from `path`. Raises UsageError if it
         has neither of the two signatures.
         """

@@ -8,7 +8,6 @@ import random
 from functools import partial
 from typing import Any
 
-from emucoll.programs.modules import OwnedByRank
 from emucoll.programs.patching import Patches, Redirect
 from emucoll.programs.process import EmulatedProcess
 
@@ -20,11 +19,8 @@ def patch_random(patches: Patches) -> None:
     """Redirect the functions of the module, which are the methods of one generator."""
     redirects: list[Redirect] = []
     for name in filter(str.islower, random.__all__):
-        function = getattr(random, name)
-        if name in _SETS_STATE:
-            redirects.append(OwnedByRank(function, partial(_set_state, name)))
-        else:
-            redirects.append(Redirect(function, partial(_draw, name)))
+        emulated = _set_state if name in _SETS_STATE else _draw
+        redirects.append(Redirect(getattr(random, name), partial(emulated, name)))
     patches.rebind(redirects)
 
 

@@ -3,13 +3,10 @@
 import asyncio
 import inspect
 import random
-import sys
 import traceback
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
-from types import ModuleType
 from typing import Any
 
 from emucoll.errors import EmucollError, UsageError
@@ -18,11 +15,9 @@ from emucoll.programs.coroutines import run_main
 from emucoll.programs.emulation import emulate
 from emucoll.programs.environment import divert_stdout, show_line
 from emucoll.programs.green import GreenThread, handle_signal, run_thread
-from emucoll.programs.modules import ModuleCopier, is_own_module
 from emucoll.programs.ports import SimulatedPorts
-from emucoll.programs.process import CURRENT, CallObserver, EmulatedProcess, Shared
+from emucoll.programs.process import EmulatedProcess, Shared
 from emucoll.programs.program import PROGRAM, Program
-from emucoll.programs.shared_state import SharedGlobals
 from emucoll.programs.store import LateStore, TCPStore
 from emucoll.programs.store_connection import StoreConnection
 from emucoll.programs.termination import exit_in_order, is_way_of_leaving
@@ -35,57 +30,28 @@ from emucoll.source_files import is_users_file
 class ProgramRun:
     """One run of a program. Until it is closed, this process is patched for its ranks."""
 
-    def __init__(
-        self, program: Program, shared: Shared, seed: int, copies_modules: bool = False
-    ) -> None:
-        """`seed` seeds the module `random` in virtual time, so that the run replays. With
-        `copies_modules`, each rank imports all of the user's modules for itself.
-        """
+    def __init__(self, program: Program, shared: Shared, seed: int) -> None:
+        """`seed` seeds the module `random` in virtual time, so that the run replays."""
         self.program, self.shared = program, shared
         self.exits: dict[str, int] = {}
         """The number of ranks that have exited with status 0 instead of returning, by line."""
+        self._import_s = 0.0
+        """The CPU time of an import that the ranks share. It counts for each of them."""
+        if program.modules.copied_because is not None:
+            shared.copied_modules = program.modules
+        elif shared.is_virtual and not shared.is_profiled:
+            self._import_s = program.modules.import_s
         self._patches = emulate(program.path)
         self._patches.enter_context(watch(shared))
         if shared.is_virtual:
             self._patches.callback(random.setstate, random.getstate())
             random.seed(seed)
             divert_stdout(self._patches)
-        self._copies_all_modules = copies_modules
-        self._copy_modules(program.modules.copyable if copies_modules else program.modules.copied)
-        self._patches.wrap_imports(is_own_module, self._import_later)
         self.returned: dict[int, object] = {}
         """What each rank has returned. It is kept only in runs with faults or an invariant."""
         self._processes: dict[int, EmulatedProcess] = {}
         """The present process of each rank that a fault has stopped or may stop."""
         self._pauses: Counter[EmulatedProcess] = Counter()
-
-    def _copy_modules(self, modules: Mapping[str, ModuleType]) -> None:
-        """Let each process import these modules for itself, and watch the user's other ones."""
-        self._copier = ModuleCopier(modules, self._patches) if modules else None
-        names = [name for name in self.program.modules.names if name not in modules]
-        if self._copies_all_modules:
-            self.shared.modules_imported_by_each = self.program.modules.imported_later
-        else:
-            names += sorted(self.program.modules.imported_later)
-        self._globals = SharedGlobals(self.program.path.partition(":")[0], names)
-
-    def _import_later(self, name: str, execute: Callable[[], None]) -> None:
-        """Execute a module of the user's that is imported while the ranks run."""
-        execute()
-        process = CURRENT.get()
-        if process is None or name in self.program.modules.names:
-            return
-        self.program.modules.imported_later.add(name)
-        if not self._copies_all_modules:
-            self._globals.watch(name)
-        elif process.modules is not None:
-            process.modules[name] = sys.modules[name]
-
-    def expect_faults(self, on_call: CallObserver, is_small_job: bool) -> None:
-        """Prepare for `crash` and `pause`, before any rank runs. See `Shared.on_call`."""
-        self.shared.on_call = on_call
-        if is_small_job:
-            self._copy_modules(self.program.modules.copied_with_faults)
 
     async def run(self, rank: Rank) -> None:
         """Call the program on one rank, and raise what it raises. The threads, tasks and servers
@@ -100,8 +66,8 @@ class ProgramRun:
             with rank.span(PROGRAM):
                 try:
                     main = self.program.function
-                    if self._copier is not None:
-                        main = partial(self._call_own_copy, self._copier, process)
+                    if self.shared.copied_modules is not None:
+                        main, process.modules = self._call_own_copy, {}
                     if self.program.is_async:
                         call = run_main, process, main
                     elif self.shared.reopen_store is not None:
@@ -111,7 +77,10 @@ class ProgramRun:
                             call = main, TCPStore(await StoreConnection.open(process))
                     if may_be_stopped:
                         call = self._call_until_exit, process, *call
-                    result = await run_thread(GreenThread(process), call_program, *call, *arguments)
+                    thread = GreenThread(process)
+                    thread.uncharged_s = self._import_s
+                    self.shared.cpu_s[rank.rank] += self._import_s
+                    result = await run_thread(thread, call_program, *call, *arguments)
                     _check_result(self.program, result)
                 except SystemExit as exit_request:
                     self._note_exit(exit_request)
@@ -155,11 +124,9 @@ class ProgramRun:
         handle_signal(process)
         return result
 
-    def _call_own_copy(
-        self, copier: ModuleCopier, process: EmulatedProcess, *arguments: object
-    ) -> object:
-        module_name, _, name = self.program.path.partition(":")
-        return getattr(copier.import_for(process, module_name), name)(*arguments)
+    def _call_own_copy(self, *arguments: object) -> object:
+        name = self.program.path.partition(":")[2]
+        return getattr(self.program.modules.import_root(), name)(*arguments)
 
     def _mention_real_sockets(self, error: Exception) -> None:
         """A failed run has no warnings about its calls, but this one may explain the failure."""
@@ -179,10 +146,6 @@ class ProgramRun:
         frame = next((frame for frame in frames[::-1] if is_users_file(frame.filename)), frames[-1])
         place = f"{frame.filename}:{frame.lineno}"
         self.exits[place] = self.exits.get(place, 0) + 1
-
-    def assigned_globals(self) -> list[str]:
-        """Return the globals of the user's modules that ranks share, and have changed."""
-        return self._globals.changed()
 
     async def finish(self) -> None:
         """End what the ranks have left running, once all ranks of the run have returned, and wait

@@ -11,7 +11,6 @@ from copy import copy
 from typing import Any
 
 from emucoll.programs.green import thread_ident
-from emucoll.programs.modules import copy_modules_if_imported_by
 from emucoll.programs.patching import Patches, Redirect
 from emucoll.programs.process import CURRENT, EmulatedProcess
 from emucoll.source_files import is_users_file
@@ -53,9 +52,6 @@ class Local(threading.local):
 
     def __setattr__(self, name: str, value: object) -> None:
         process = CURRENT.get()
-        # What `__init__` sets is set again in every thread, so it needs no copy of the module.
-        if process is None and (caller := sys._getframe(1)).f_code.co_name != "__init__":
-            copy_modules_if_imported_by(caller)
         if process is None or name == "__dict__":
             REAL_LOCAL.__setattr__(self, name, value)
             return

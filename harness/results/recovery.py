@@ -49,6 +49,4 @@ class Recovery(msgspec.Struct, kw_only=True):
     last_calls: list[RecentCall] = msgspec.field(default_factory=list)
     """If a run of up to 64 ranks failed, the last calls of each rank, in the order of time."""
     shared_globals: list[str] = msgspec.field(default_factory=list)
-    """The global variables of your modules that ranks have changed. Unlike in real processes, all
-    ranks share these, and a restart does not reset them.
-    """
+    """Only in results up to 0.9.0, whose ranks shared the globals of your modules."""

@@ -94,7 +94,7 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
     function: str | None = None
     """The function of a real library that warned of the failure, or in which it crashed or hung."""
     shared_globals: list[str] = []
-    """The globals that a program's ranks have shared and changed, if they may be the cause."""
+    """Only in the results of 0.9.0, whose ranks shared the globals of your modules."""
 
 
 class Document(msgspec.Struct, kw_only=True, tag_field="schema"):

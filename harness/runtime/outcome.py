@@ -60,8 +60,6 @@ class Outcome:
     """
     recovery: Recovery | None = None
     """What crashes and pauses have done to a program."""
-    shared_globals: list[str] = field(default_factory=list)
-    """The globals that the ranks of a program have shared and changed, if the run has failed."""
     held_up: RootStall | None = None
     """What keeps emucoll's own root from serving its ranks. Asked for when a run hangs."""
     progress: dict[str, Progress] = field(default_factory=dict)

@@ -5,11 +5,10 @@ from pkgutil import resolve_name
 
 from emucoll.errors import AlgorithmError, OverLimit
 from emucoll.harness.report.progress import Progress
-from emucoll.harness.results.failures import failure_from_exception, is_over_limit
+from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import prepare_directory, save
-from emucoll.harness.runtime.own_globals import with_own_globals
 from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.run import Spec
 
@@ -18,15 +17,6 @@ def run(spec: Spec, progress: Progress) -> RunResult:
     """Run the spec in the world that it names, and return the result. Raises UsageError if the run
     is impossible there; every other failure is described in the result.
     """
-    result = _run_once(spec, progress)
-    if (again := with_own_globals(spec, result.error)) is None:
-        return result
-    progress.note("The program has failed with shared globals, so it runs again with copies.")
-    repeated = _run_once(again, progress)
-    return keep_result(result, spec.out) if is_over_limit(repeated) else repeated
-
-
-def _run_once(spec: Spec, progress: Progress) -> RunResult:
     try:
         return _choose_engine(spec)(spec, progress)
     except (AlgorithmError, OverLimit) as error:

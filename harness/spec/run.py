@@ -155,9 +155,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     run is too short to wait for it.
     """
     unshared_globals: tuple[str, ...] = ()
-    """The globals that ranks had changed when a first run of the program failed. Each rank then
-    imports its own copy of your modules.
-    """
+    """Only in the results of 0.9.0, whose ranks shared the globals of your modules."""
     serve: Literal["message-a-visit", "in-ring-order"] = "message-a-visit"
     """Whether a rank in lockstep takes one message when its worker visits it, or all that have
     come.

@@ -30,7 +30,7 @@ from emucoll.harness.runtime.failure.injected_faults import (
     find_blamed_faults,
     injected_cause,
 )
-from emucoll.harness.runtime.failure.recovery import blame_faults, blame_shared_globals
+from emucoll.harness.runtime.failure.recovery import blame_faults
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.processes.children import FORK_SERVER_NAME, describe_exit
 from emucoll.harness.runtime.rpc.client import EXIT_CONTROLLER_LOST
@@ -107,9 +107,7 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
     error, exit_code = _explain_failure(spec, outcome)
     if outcome.recovery is not None:
         error, exit_code = blame_faults(error, exit_code, outcome.recovery)
-    if spec.inject:  # the fault is a likelier cause
-        return error, exit_code
-    return blame_shared_globals(error, exit_code, outcome.shared_globals)
+    return error, exit_code
 
 
 def _explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import UNDECIDED, USAGE, WRONG
-from emucoll.harness.formatting import as_sentence, format_duration, join_words
+from emucoll.harness.formatting import format_duration
 from emucoll.harness.results.recovery import Recovery, StruckFault
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.ranks.state import users_traceback
@@ -16,14 +16,10 @@ from emucoll.harness.spec.faults import FILE_OPERATIONS, Fault
 from emucoll.loading import describe_failure, find_invariant, find_users_line
 from emucoll.programs.termination import comes_from_raise
 
-_MAX_FAULTS_NAMED, _MAX_GLOBALS_NAMED = 4, 5
+_MAX_FAULTS_NAMED = 4
 PROGRAMS_FAILURES = (
     *(ErrorCode.HANG, ErrorCode.DEADLINE, ErrorCode.TIMEOUT, ErrorCode.WORKER_BLOCKED),
     *(ErrorCode.RANK_RAISED, ErrorCode.INVARIANT_VIOLATED),
-)
-KEEP_STATE_LOCAL = (
-    "Keep a rank's state in local variables, and return what an invariant has to check. Or read "
-    'os.environ["RANK"] at the top of that module, which gives each process its own copy of it.'
 )
 _brief = reprlib.Repr()
 _brief.maxdict = _brief.maxlist = _brief.maxtuple = 8
@@ -109,14 +105,6 @@ def _moment_of(fault: StruckFault) -> str:
     return f"just before the {operation}"
 
 
-def describe_shared_globals(names: Sequence[str]) -> str:
-    """Say which globals the ranks have changed, and why that matters."""
-    return (
-        f"Ranks have changed globals of your modules: {join_words(names[:_MAX_GLOBALS_NAMED])}. "
-        "Unlike real processes, all ranks share these, and a restart does not reset them."
-    )
-
-
 def blame_faults(error: RunError, exit_code: int, recovery: Recovery) -> tuple[RunError, int]:
     """Add the faults that preceded a program's failure to its error."""
     if recovery.store_ended and error.code in PROGRAMS_FAILURES:
@@ -129,21 +117,4 @@ def blame_faults(error: RunError, exit_code: int, recovery: Recovery) -> tuple[R
         what=f"after {', and then '.join(fault.what for fault in named)}, {error.what}",
         cause=" ".join(filter(None, [describe_struck(recovery.faults), error.cause])),
     )
-    return blame_shared_globals(error, exit_code, recovery.shared_globals)
-
-
-def blame_shared_globals(error: RunError, exit_code: int, names: list[str]) -> tuple[RunError, int]:
-    """Leave a program's failure undecided if its ranks have changed these globals."""
-    if not names or error.code not in PROGRAMS_FAILURES:
-        return error, exit_code
-    shared = join_words(names[:_MAX_GLOBALS_NAMED])
-    undecided = replace(
-        error,
-        code=ErrorCode.UNDECIDED,
-        what=f"the program failed, but perhaps only because its ranks share globals ({shared})",
-        evidence="\n".join(filter(None, [as_sentence(error.what), error.evidence])),
-        cause=describe_shared_globals(names),
-        next=KEEP_STATE_LOCAL,
-        shared_globals=names,
-    )
-    return undecided, UNDECIDED
+    return error, exit_code

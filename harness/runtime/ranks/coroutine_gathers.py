@@ -19,6 +19,7 @@ from emucoll.harness.runtime.rpc.messages import Setup
 from emucoll.net.base import Address, Channel
 from emucoll.net.delay import LateChannel
 from emucoll.net.tcp import TcpNetwork
+from emucoll.own_algorithms import as_ranks_run_it
 from emucoll.p2p import PointToPoint, connect_peers
 from emucoll.plans.steps import Gather, Plan
 from emucoll.rank import Job, Rank, Ring
@@ -65,7 +66,8 @@ class CoroutineGathers:
     ) -> None:
         """Let the formation provide these addresses instead, and check them."""
         peers = tuple(self._lower_peers(rank))
-        provided = await self._plan.formation.provide_addresses(rank, job, ring, peers)
+        formation = as_ranks_run_it(self._plan.formation)
+        provided = await formation.provide_addresses(rank, job, ring, peers)
         rank.peer = None  # whom it has asked last is not to blame
         self._looked_up[rank.rank] = peers, check_provided(provided, peers, true_address)
 

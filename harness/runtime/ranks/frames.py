@@ -13,6 +13,7 @@ from types import CoroutineType, FrameType, GeneratorType
 import emucoll
 from emucoll.engine.gather import Guest
 from emucoll.net.waits import DirectTask, drive, drive_all, within
+from emucoll.own_algorithms import InOwnModules
 from emucoll.programs.counted_call import counted_call
 from emucoll.programs.green import run_thread
 from emucoll.programs.patching import Redirect
@@ -76,7 +77,7 @@ def _frames_of_any(candidates: Iterable[object], depth: int) -> list[FrameType]:
 def _follow_awaits(coroutine: object) -> Iterator[FrameType]:
     """Yield the frame of a coroutine, then that of the coroutine which it awaits, and so on."""
     while True:
-        if isinstance(coroutine, Metered | Guest):
+        while isinstance(coroutine, Metered | Guest | InOwnModules):
             coroutine = coroutine.wrapped
         if isinstance(coroutine, CoroutineType):
             frame, coroutine = coroutine.cr_frame, coroutine.cr_await

@@ -25,6 +25,7 @@ from emucoll.harness.spec.groups import GroupKind, Membership
 from emucoll.harness.spec.resolved import Resolved, split_colors
 from emucoll.net.base import Address, Channel, Listener
 from emucoll.net.counters import Counters, Counting
+from emucoll.own_algorithms import as_ranks_run_it
 from emucoll.p2p import PointToPoint, barrier
 from emucoll.plans import gloo
 from emucoll.plans.new_group import Calls, OwnGroup
@@ -258,7 +259,7 @@ class Groups:
             if store is not None and job.roots:  # PyTorch hands out unique ids through the store
                 await group_plan.pytorch.learn_ids(rank, store, job, communicator.id_keys)
             if group_plan.formation is not None:
-                ring = await group_plan.formation.form(rank, job)
+                ring = await as_ranks_run_it(group_plan.formation).form(rank, job)
             else:  # a split finds its neighbours through the parent's connections
                 ring = await form_split(rank, job, membership.members, parent.p2p, parent.addresses)
             self.check_ring(rank, job, ring)

@@ -27,6 +27,7 @@ from emucoll.harness.runtime.rpc.messages import AllGatherResults, GroupResults,
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.net.base import Address, Listener
 from emucoll.net.delay import LateChannel
+from emucoll.own_algorithms import as_ranks_run_it
 from emucoll.p2p import PointToPoint, RingPeers, barrier
 from emucoll.plans.steps import (
     REST,
@@ -119,6 +120,7 @@ class Initialization:
         self._resolved = resolved
         self._spec = resolved.spec
         self.plan = resolved.plan
+        self._formation = as_ranks_run_it(self.plan.formation)
         self._extent = resolved.extent
         self._gathers, self._has_own_lookup = self.plan.gathers, self.plan.has_own_lookup
         self._largest_record = max((gather.record_bytes for gather in self._gathers), default=0)
@@ -280,7 +282,7 @@ class Initialization:
         with rank.span(BOOTSTRAP):
             if self._faults.raises(rank.rank):
                 raise InjectedFault(f"--inject made rank {rank.rank} raise this exception")
-            ring = await self.plan.formation.form(rank, self.job)
+            ring = await self._formation.form(rank, self.job)
             await self._finish_formation(rank, ring)
             # This loop is repeated below: a shared coroutine would cost every rank another frame.
             for step in self._bootstrap_steps:

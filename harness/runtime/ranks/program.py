@@ -49,7 +49,7 @@ class ProgramRanks(ProgramRun):
             ports=ports,
             intra_host_delay_s=spec.intra_host_delay_s,
         )
-        super().__init__(resolved.program, shared, spec.seed, bool(spec.unshared_globals))
+        super().__init__(resolved.program, shared, spec.seed)
         self._faults = faults
 
     def start(self, rank: Rank) -> Awaitable[None]:
@@ -67,7 +67,6 @@ class ProgramRanks(ProgramRun):
             greetings=shared.greetings,
             pings=shared.pings,
             exits=self.exits,
-            assigned_globals=self.assigned_globals(),
             hidden_lines=max(0, shared.printed_lines - MAX_PRINTED_LINES),
             full_queues=shared.full_queues,
         )

@@ -138,11 +138,12 @@ def _copy_warnings(resolved: Resolved) -> Iterator[tuple[str, str]]:
     """Yield a warning if importing the user's modules in each rank has slowed the run down."""
     assert resolved.program is not None
     modules = resolved.program.modules
-    if (len(modules.copied) - 1) * resolved.spec.nranks > MAX_QUIET_IMPORTS:
+    imports = (len(modules.specs) - 1) * resolved.spec.nranks
+    if modules.copied_because is not None and imports > MAX_QUIET_IMPORTS:
         text = (
-            f"Each rank imported its own copy of {len(modules.copied):,} modules, because "
-            f"{modules.copied_because} uses something of a rank's own at import. That costs time "
-            "and memory here. To avoid it, move that line into a function, or install the package."
+            f"Each rank imported its own copy of {len(modules.specs):,} modules, because of "
+            f"{modules.copied_because}. That costs time and memory here. Ranks share a package "
+            "that is installed."
         )
         yield "modules-copied", text
 
@@ -159,13 +160,6 @@ def _code_warnings(
             "connect or to send, all ranks of its worker are blocked."
         )
         yield "uncounted-sockets", text
-    if names := dict.fromkeys(name for report in reports for name in report.assigned_globals):
-        text = (
-            f"Ranks have changed globals of your modules ({', '.join(list(names)[:5])}). Unlike "
-            "real processes, all ranks of a worker share these, and a restart does not reset them. "
-            "Keep a rank's state in local variables."
-        )
-        yield "shared-globals", text
     if exits := sum((Counter(report.exits) for report in reports), Counter[str]()):
         [(place, _)] = exits.most_common(1)
         text = (

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from emucoll.formation import FORMATIONS
-from emucoll.harness.formatting import as_sentence, join_words, name_some, pluralize, printable
+from emucoll.harness.formatting import as_sentence, join_words, pluralize, printable
 from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.results.schema import GLOO_WARNING, NAMES_WARNING, RunWarning
 from emucoll.harness.runtime.outcome import Outcome, Placement
@@ -86,13 +86,6 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
     obstacles = (report.engine_obstacle for report in outcome.finished.values())
     if gathers and (obstacle := next(filter(None, obstacles), None)):
         yield "python-driver", f"The AllGathers ran in the slower Python driver. {obstacle}"
-    if spec.unshared_globals:
-        text = (
-            f"A first run failed after ranks had changed {name_some(spec.unshared_globals)}, which "
-            "they shared. In this run, each rank had its own copy of your modules, as a real "
-            "process has. The files that the first run wrote were still there."
-        )
-        yield "modules-copied", text
     if spec.skips_engine:
         text = (
             "The store and the AllGathers ran in Python, since compiling them would take longer "

@@ -79,12 +79,6 @@ class RankFailed(Message, frozen=True, kw_only=True, tag="rank-failed"):
     """The frames of the user's own code, as Python prints them."""
 
 
-class SharedGlobals(Message, frozen=True, kw_only=True, tag="shared-globals"):
-    """The ranks of a worker have changed these globals, and their program has failed or hangs."""
-
-    names: list[str]
-
-
 class Printed(Message, frozen=True, kw_only=True, tag="printed"):
     """A rank of a program has printed a line."""
 
@@ -354,7 +348,6 @@ class ProgramReport(msgspec.Struct, frozen=True, kw_only=True):
     """emucoll's own traffic with the store (see `emucoll.programs.process.Shared`)."""
     exits: dict[str, int]
     """The number of ranks that have exited with status 0, by `file:line`."""
-    assigned_globals: list[str]
     hidden_lines: int
     """The number of printed lines that were not passed on."""
     full_queues: list[tuple[int, int, int]] = []

@@ -183,7 +183,7 @@ class VectorizedInitialization(Initialization):
         if rank.trace.moved is not None:
             rank.trace.moved(rank)
         self._bootstrap_begins_s[rank.slot] = self._cluster.loop.time()
-        ring = await self.plan.formation.form(rank, self.job)
+        ring = await self._formation.form(rank, self.job)
         await self._finish_formation(rank, ring)
         await self._park_after_formation(rank)
         rank.phase, rank.peer = outer_phase, None

@@ -57,7 +57,7 @@ class ProgramFaults:
             fault.what == "term" for fault in cluster.spec.faults(Outage)
         )
         program.shared.on_server_freed = self._note_server_freed
-        program.expect_faults(self._before_call, is_small_job=self.history is not None)
+        program.shared.on_call = self._before_call
 
     def schedule(self) -> None:
         """Let the faults strike at their times, or wait for their calls."""
@@ -249,7 +249,6 @@ class ProgramFaults:
         """Complete `recovery`, once the run has ended or failed."""
         recovery, cluster = self.recovery, self._cluster
         recovery.crashed_ranks.sort()
-        recovery.shared_globals = self._program.assigned_globals()
         if cluster.outcome.failure is None and recovery.faults:
             recovery.seconds = cluster.loop.now - recovery.faults[-1].at_s
         elif cluster.outcome.failure is not None and self.history is not None:

@@ -49,7 +49,6 @@ from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
 from emucoll.harness.runtime.simulation.vectorized_path import last_rank
 from emucoll.harness.runtime.state_machine import (
     DeadlineMissed,
-    Failure,
     Interruption,
     RankFailure,
     Standstill,
@@ -132,15 +131,6 @@ class VirtualRun(SimulatedCluster):
             with suppress(Deadlock):  # raised if ranks go on waiting after they were cancelled
                 runner.close()
         return self.outcome
-
-    def fail(self, failure: Failure) -> None:
-        """See SimulatedCluster."""
-        self._note_shared_globals()
-        super().fail(failure)
-
-    def _note_shared_globals(self) -> None:
-        if self.outcome.failure is None and self._program is not None and self.spec.nranks > 1:
-            self.outcome.shared_globals = self._program.assigned_globals()
 
     def _runs_users_code(self) -> bool:
         """Return whether ranks may print. In this process stdout is for the result."""
@@ -390,7 +380,6 @@ class VirtualRun(SimulatedCluster):
         """End the run because no event is left that could wake a waiting rank."""
         if self.outcome.failure is None:
             self._record_who_waits()
-            self._note_shared_globals()
             self.outcome.failure = Standstill(error.at_s)
             if self.program_faults is not None:
                 self.program_faults.conclude()

@@ -317,8 +317,6 @@ class Controller(Supervisor):
             case messages.WaitingRanks():
                 self.outcome.waiting[name] = message
                 self._handle_event(Reported(name))
-            case messages.SharedGlobals():
-                self.outcome.shared_globals = sorted({*self.outcome.shared_globals, *message.names})
             case messages.Printed():
                 self._on_output(message.line)
             case messages.RankFailed():

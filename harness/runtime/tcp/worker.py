@@ -244,7 +244,6 @@ class Worker:
             case messages.DumpStacks():
                 self.send_stacks()
             case messages.Dump():  # the run hangs: report whom each rank waits for
-                self._report_shared_globals()
                 if self._formed_count < self._own_rank_count:
                     self._rpc.send(self._initialization.report_ring())
                 self._rpc.send(waiting_ranks(self._ranks, self._trace, self._totals_s))
@@ -472,7 +471,6 @@ class Worker:
         if not self._began_at:  # no rank has started yet
             self._rpc.send(messages.RankStacks())
             return
-        self._report_shared_globals()
         first, job = self._setup.first, self._initialization.job
         tasks = dict(enumerate(self._tasks))
         self._rpc.send(report_stacks(self._ranks, first, tasks, self._totals_s, job, running))
@@ -555,12 +553,7 @@ class Worker:
         failed = rank_failure_report(rank, error)
         if wrong := self._initialization.first_wrong():
             failed = msgspec.structs.replace(failed, what=f"{failed.what}. Earlier, {wrong}")
-        self._report_shared_globals()
         self._rpc.send(failed)
-
-    def _report_shared_globals(self) -> None:
-        if self._program is not None and self._own_rank_count > 1:
-            self._rpc.send(messages.SharedGlobals(names=self._program.assigned_globals()))
 
     def _finish(self) -> None:
         """Report that all ranks are done. On several hosts the results are held back until

@@ -49,7 +49,6 @@ from emucoll.harness.spec.workloads import workload_of
 
 _CODE_WARNINGS = (
     "uncounted-sockets",
-    "shared-globals",
     "cpu-not-charged",
     "guessed-answers",
     "no-process-group",

@@ -35,9 +35,7 @@ from emucoll.harness.resilience.ft.search_spec import (
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.runtime.failure.recovery import (
-    KEEP_STATE_LOCAL,
     PROGRAMS_FAILURES,
-    describe_shared_globals,
 )
 from emucoll.harness.runtime.layer.workspace import Workspace
 from emucoll.harness.runtime.processes.pool import ProcessPool
@@ -402,13 +400,6 @@ def _describe_stop(outcome: Outcome) -> str:
 
 def _mistake_of(outcome: Outcome) -> RunError | None:
     """Return what makes all results of a search unreliable, if a trial has shown such a thing."""
-    if names := outcome.recovery.shared_globals:
-        return RunError(
-            code=ErrorCode.INVALID_INPUT,
-            what=f"the ranks share the global {names[0]}, which a restart should reset",
-            cause=describe_shared_globals(names),
-            next=KEEP_STATE_LOCAL,
-        )
     return outcome.error if outcome.exit_code == USAGE else None
 
 

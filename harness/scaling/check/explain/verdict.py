@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from typing import NamedTuple
 
-from emucoll.errors import SHARE_TABLES, ErrorCode
+from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import (
     as_sentence,
     format_duration,
@@ -70,8 +70,7 @@ _MISSING_EVIDENCE = {
     GATE_BY_RULE["skipped-code"]: _Missing(
         "No gate failed at the target, but most of its ranks skipped slow code.",
         ErrorCode.UNDECIDED,
-        f"{SHARE_TABLES} Otherwise give a larger --budget, or accept a pass for a smaller job with "
-        "--max-np.",
+        "Give a larger --budget, or accept a pass for a smaller job with --max-np.",
     ),
     GATE_BY_RULE["less-checked"]: _Missing(
         "emucoll can check less of the candidate than of the base.",

@@ -102,7 +102,7 @@ _MEASURING_SHARE, _SAMPLING_SHARE = 0.3, 0.65
 _START_S = 1.0
 """About how long the processes of a sampled run take to start and to end."""
 _NO_REMEDIES = "no-remedies"
-_PROGRAM_WARNINGS = ("shared-cores", "uncounted-sockets", "shared-globals", "program-exited")
+_PROGRAM_WARNINGS = ("shared-cores", "uncounted-sockets", "program-exited")
 """The warnings about a program's run that its profile repeats."""
 
 

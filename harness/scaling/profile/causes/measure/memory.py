@@ -15,6 +15,8 @@ from emucoll.harness.scaling.profile.causes.measure.observation import Observati
 from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
 from emucoll.harness.scaling.profile.causes.users_lines import Line
 from emucoll.harness.scaling.profile.simulate import SimulationFailed
+from emucoll.harness.spec.resolved import resolve
+from emucoll.loading import shared_modules
 
 MIN_BYTES = 16 * 2**20
 """The memory of one rank at the target below which a line is not reported."""
@@ -65,8 +67,26 @@ def find_allocations(small: SmallJobs, max_size: int) -> list[Allocation] | None
         by_size[n] = meter.uses()
     if len(by_size) < 2 and target not in by_size:
         return None
+    of_import = _measure_shared_import(small)
+    for by_rank in by_size.values():
+        for uses in by_rank.values():
+            uses += of_import
     allocations = _fit_allocations(by_size, target)
     return sorted(allocations, key=lambda allocation: -allocation.size_bytes.at(target))
+
+
+def _measure_shared_import(small: SmallJobs) -> list[LineUse]:
+    """Return the lines of the imports that the ranks share here. Each real process runs them."""
+    meter = MemoryMeter([0])
+    workload = resolve(small.spec.virtual_run_spec(small.runs[0].n)).workload
+    try:
+        meter.begin_turn(0)
+        for modules in shared_modules(workload.user_modules):
+            modules.repeat_import()
+    finally:
+        meter.end_turn()
+        meter.end_job()
+    return meter.uses()[0]
 
 
 def _fit_allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) -> list[Allocation]:

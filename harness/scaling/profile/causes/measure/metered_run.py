@@ -34,6 +34,7 @@ def usual_ranks(n: int) -> tuple[int, ...]:
 
 @dataclass(kw_only=True, eq=False)
 class _MeteredShared(Shared):
+    is_profiled = True
     meter: Meter
 
     def begin_turn(self, rank: Rank) -> None:

@@ -79,8 +79,6 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     without: Site | None = None
     """A site whose sleeps, computation and messages take no time."""
     skipping: Skipping = Skipping()
-    unshared_globals: tuple[str, ...] = ()
-    """See Spec."""
 
 
 class BusiestRank(NamedTuple):
@@ -98,6 +96,8 @@ class BusiestRank(NamedTuple):
     """Whether most ranks were only charged their time."""
     is_complete: bool = True
     """False if the run has ended while a rank might still have had more to do there."""
+    is_shared_import: bool = False
+    """Whether the line has run once, in an import that the ranks share, and counts for each."""
 
 
 class MemoryOfRank(NamedTuple):

@@ -66,6 +66,8 @@ class RecordedRun(VirtualRun):
         self.refuses_sockets = False
         self.timed_s: Callable[[], float] = lambda: 0.0
         """Returns the time so far of a statement that is timed, and charged only at its end."""
+        self.import_s: dict[Stack, float] = {}
+        """What each rank would compute if it imported the modules that the ranks share."""
         self.counts_from_s = 0.0
         """The time of the first fault, if the profile is that of a recovery."""
         self.script_times: ScriptTimes | None = None
@@ -123,6 +125,8 @@ class RecordedRun(VirtualRun):
         if self._program is None:
             self._origins[asyncio.current_task(self.loop)] = rank.rank, ()
         self.begin_call(rank.rank, self._first_label)
+        for stack, seconds in self.import_s.items():
+            self.compute(rank.rank, stack, seconds)
         return super()._initialize(rank, initialization)
 
     def begin_call(self, rank: int, label: str) -> None:
@@ -151,7 +155,7 @@ class RecordedRun(VirtualRun):
         label = self.calls.label(Call(stack, COMPUTE, "computation"))
         if self._is_removed(label):
             return
-        if self._program is not None:
+        if self._program is not None and stack not in self.import_s:
             self._turn_s[label] = self._turn_s.get(label, 0.0) + seconds
             return
         # A formation goes on at once, but its messages and its sleeps come after this work.
@@ -349,6 +353,7 @@ class _CallLog(CallLog):
 
 @dataclass(kw_only=True, eq=False)
 class _Shared(Shared):
+    is_profiled = True
     run: RecordedRun
 
     def __post_init__(self) -> None:

@@ -7,7 +7,6 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from copy import deepcopy
 from dataclasses import replace
 from itertools import chain
 from time import thread_time
@@ -23,7 +22,6 @@ from emucoll.harness.exit_codes import USAGE, WRONG
 from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.outcome import Outcome
-from emucoll.harness.runtime.own_globals import with_own_globals
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.causes.measure.calls import Calls
 from emucoll.harness.scaling.profile.causes.measure.key_writes import (
@@ -71,7 +69,6 @@ class SmallJobs:
         """By size, from a job that is not small enough to show the habits."""
         self.line_counts: dict[Line, dict[int, int]] = defaultdict(dict)
         """By size, how often the busiest of the ranks that a meter has watched executes a line."""
-        self._unshared_globals: tuple[str, ...] = ()
 
     def run_all(self, budget_s: float) -> None:
         """Run the smallest size, and then larger ones for as long as they are small. Raises
@@ -185,10 +182,8 @@ class SmallJobs:
         watches_keys: bool,
     ) -> _Run:
         """Return a run that has finished. Raises SimulationFailed, OverLimit, KeyboardInterrupt."""
-        spec = msgspec.structs.replace(
-            self.spec.virtual_run_spec(n), charge_cpu=False, unshared_globals=self._unshared_globals
-        )
-        resolved, habits_before = resolve(spec), deepcopy(self.key_habits)
+        spec = msgspec.structs.replace(self.spec.virtual_run_spec(n), charge_cpu=False)
+        resolved = resolve(spec)
         with guarded(min(max_cpu_s, MAX_CPU_S)):
             try:
                 with allow_long_turns(max_cpu_s):
@@ -204,11 +199,7 @@ class SmallJobs:
             failure = SimulationFailed.of(spec, outcome)
             if failure.is_interruption:
                 raise KeyboardInterrupt
-            if (again := with_own_globals(spec, failure.plain_error)) is None:
-                raise failure
-            # The keys of the failed run are as uncertain as its failure.
-            self._unshared_globals, self.key_habits = again.unshared_globals, habits_before
-            return self._simulate(n, make_run, max_cpu_s, watches_keys)
+            raise failure
         if outcome.recovery is not None and not outcome.recovery.faults:
             what = f"the job had ended before --inject {spec.inject[0]}, so there is no recovery"
             too_late = RunError(code=ErrorCode.INVALID_INPUT, what=what, next="Inject it earlier.")

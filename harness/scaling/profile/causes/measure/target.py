@@ -6,7 +6,7 @@ from collections import defaultdict
 from msgspec.structs import replace
 
 from emucoll.collectives.dry_run import MAX_MESSAGES
-from emucoll.errors import RAISE_MEMORY_LIMIT, SHARE_TABLES
+from emucoll.errors import RAISE_MEMORY_LIMIT
 from emucoll.guard import MAX_CPU_S, memory_limit_bytes
 from emucoll.harness.formatting import format_duration, format_size
 from emucoll.harness.runtime.ranks.frames import short_path
@@ -71,7 +71,7 @@ def describe_target(spec: ProfileSpec, ladder: Ladder, was_interrupted: bool) ->
         if ended.outcome != "too-slow":
             return ended
         if run.ending == "out-of-memory":
-            return replace(ended, remedy=_remedy_for_memory(run.computes_at(run.busy)))
+            return replace(ended, remedy=RAISE_MEMORY_LIMIT)
         return replace(ended, remedy=_remedy_for_time(need))
     remedy, stopped = (
         None,
@@ -88,7 +88,7 @@ def describe_target(spec: ProfileSpec, ladder: Ladder, was_interrupted: bool) ->
             f"It would need about {format_size(need.size_bytes)} of memory, but emucoll may use "
             f"only {format_size(limit_bytes)} on this machine."
         )
-        remedy = _remedy_for_memory(is_computing=need.line is not None)
+        remedy = RAISE_MEMORY_LIMIT
     elif need.messages > MAX_MESSAGES:
         reason = (
             f"Its AllGather would send more than the {MAX_MESSAGES:,} messages that emucoll can."
@@ -107,12 +107,6 @@ def describe_target(spec: ProfileSpec, ladder: Ladder, was_interrupted: bool) ->
     return SizeRun(n=spec.target, outcome="not-tried", reason=reason, remedy=remedy)
 
 
-def _remedy_for_memory(is_computing: bool) -> str:
-    return f"{SHARE_TABLES} {RAISE_MEMORY_LIMIT}" if is_computing else RAISE_MEMORY_LIMIT
-
-
 def _remedy_for_time(need: Need) -> str | None:
     """Return what would let a run finish. None stands for `emucoll run`, which has more time."""
-    if need.computing_s > need.simulating_s:
-        return SHARE_TABLES
     return None if need.simulating_s + need.computing_s < MAX_CPU_S else _SMALLER_TARGET

@@ -72,6 +72,7 @@ def _wanted(runs: Sequence[Observation], n: int) -> list[tuple[BusiestRank, int]
         (each, last.n)
         for each in last.busiest_ranks
         if each.all_ranks_s > min_s
+        and not each.is_shared_import
         and not any(run.is_serial(each.stack[-1]) for run in runs)
         and predict_rank_s(runs, each.stack[-1], n) > NOTABLE_S
     ]

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from emucoll.errors import ErrorCode, HarnessError, OverLimit, UsageError
 from emucoll.guard import guarded, memory_limit_bytes
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.runtime.own_globals import with_own_globals
 from emucoll.harness.runtime.processes.guarded import (
     ANSWER_CPU_S,
     POLL_S,
@@ -111,18 +110,7 @@ class SampledRun:
         called now and then with the run's CPU time and its latest status. Limits are on CPU time,
         so that other load on the machine does not change how far a run gets.
         """
-        first = self._wait_with_skipping(should_go_on)
-        if first.error is None or not first.error.shared_globals:
-            return replace(first, cpu_s=self._earlier_attempts_s + self._last_attempt_s)
-        observation = first
-        run_spec = self.request.spec.sampled_run_spec(self.request.n)
-        if (again := with_own_globals(run_spec, first.error)) is not None:
-            self.request = replace(self.request, unshared_globals=again.unshared_globals)
-            self._start_again(self.request.skipping)
-            observation = self._wait_with_skipping(should_go_on)
-        is_uncertain = observation.error is not None and observation.error.shared_globals
-        if is_uncertain or observation.ending not in ("finished", "failed"):
-            observation = replace(first, ending="refused")
+        observation = self._wait_with_skipping(should_go_on)
         return replace(observation, cpu_s=self._earlier_attempts_s + self._last_attempt_s)
 
     def _wait_with_skipping(self, should_go_on: Callable[[float, Status], bool]) -> Observation:

@@ -21,6 +21,7 @@ from emucoll.harness.scaling.profile.causes.users_lines import (
     running_line,
     users_stack,
 )
+from emucoll.source_files import is_own_file
 
 _MEMORY_INTERVAL_S = 0.05
 _RECENT_SAMPLES = 500
@@ -163,7 +164,7 @@ def _at_line(stack: Stack, number: int) -> Stack:
 
 def _working_frame(frame: FrameType | None) -> FrameType | None:
     """Return the user's frame that is computing, possibly in a library. Return None during
-    emucoll's work, and during imports, which only the first rank pays for here.
+    emucoll's work, and during the import of an installed package, which all ranks share here.
     """
     if frame is not None and _is_starting(frame):  # the signal has come during the caller's work
         frame = frame.f_back
@@ -171,6 +172,13 @@ def _working_frame(frame: FrameType | None) -> FrameType | None:
         frame = frame.f_back
     if not _is_users(frame):
         return None
-    files = (caller.f_code.co_filename for caller, _ in walk_stack(frame))
-    is_importing = any(file.startswith("<frozen importlib") for file in files)
-    return None if is_importing else frame
+    is_importing_library = any(map(_is_import_of_library, walk_stack(frame)))
+    return None if is_importing_library else frame
+
+
+def _is_import_of_library(entry: tuple[FrameType, int]) -> bool:
+    frame, _ = entry
+    if frame.f_code.co_name != "<module>" or frame.f_back is None:
+        return False
+    is_imported = frame.f_back.f_code.co_filename.startswith("<frozen importlib")
+    return is_imported and not is_own_file(frame.f_code.co_filename)

@@ -69,6 +69,7 @@ from emucoll.harness.scaling.profile.causes.users_lines import (
 from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.resolved import resolve
+from emucoll.loading import shared_modules
 
 STOP = signal.SIGUSR1
 """The signal with which the profile asks for what a run has shown so far."""
@@ -117,6 +118,7 @@ class SampledSimulation:
     ) -> None:
         self._request, self._report, self._send_status = request, report, send_status
         self._is_in_handler = self._is_status_due = self._is_stopping = self._has_ended = False
+        self._is_loaded = False
         self._skipping = request.skipping
         self._sampler = CpuSampler(self._note_sample, self._note_memory)
         self._skipper = self._make_skipper()
@@ -136,6 +138,8 @@ class SampledSimulation:
         """The first samples of a stack, which take no virtual time unless more follow."""
         self._dry_run_charges: list[tuple[Computed, bool]] = []
         """What its ranks have computed, and whether that was timed instead of sampled."""
+        self._import_s: dict[Stack, float] = defaultdict(float)
+        """The samples from before any rank ran. Later, only those of modules that ranks share."""
         self._script: Script | None = None
         """The messages of an AllGather that the simulated ranks do not run again."""
         self._allocated_bytes: dict[int, Counter[Stack]] = defaultdict(Counter)
@@ -166,15 +170,12 @@ class SampledSimulation:
         signal.signal(ASK, self._on_signal)
         signal.signal(signal.SIGPROF, self._on_signal)
         signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL_S, SAMPLE_INTERVAL_S)
-        is_loaded = False
         try:
             cluster = find_cluster(profile.cluster, profile.target)
-            spec = msgspec.structs.replace(
-                profile.sampled_run_spec(self._request.n),
-                unshared_globals=self._request.unshared_globals,
-            )
+            spec = profile.sampled_run_spec(self._request.n)
             resolved = resolve(spec)
-            is_loaded = True
+            self._is_loaded = True
+            self._keep_shared_imports(resolved.workload.user_modules)
             DryRun.locate = self._calls.in_dry_run
             self._began_s, self._began_bytes = process_time(), rss_bytes()
             with allow_long_turns(2 * self._request.max_cpu_s):
@@ -190,6 +191,7 @@ class SampledSimulation:
                     self._computed_s.clear()
             run = _Run(resolved, setting, self._calls, self._request.without)
             run.timed_s = lambda: self._skipper.running_s
+            run.import_s = dict(self._import_s)
             run.on_first_fault = self._computed_s.clear
             run.trace.on_store_request = self._collisions.note
             run.on_end = self._end_with_outcome
@@ -200,11 +202,19 @@ class SampledSimulation:
             self.end("stopped")
         except EmucollError as error:
             # The profile has loaded the same code, so an error in loading is not the job's.
-            is_emucolls_fault = isinstance(error, TooManyEvents) or not is_loaded
+            is_emucolls_fault = isinstance(error, TooManyEvents) or not self._is_loaded
             ending: Ending = "refused" if is_emucolls_fault else "failed"
             exit_code = exit_code_for_error(error)
             self.end(ending, error=error_from_exception(error), exit_code=exit_code)
         self._end_with_outcome()
+
+    def _keep_shared_imports(self, module_names: list[str]) -> None:
+        """A rank that imports its own copy of a module is sampled while it does so."""
+        shared = shared_modules(module_names)
+        files = {spec.origin for modules in shared for spec in modules.specs.values()}
+        for stack, seconds in list(self._import_s.items()):
+            if stack[0].file not in files or seconds < NOTABLE_S:
+                del self._import_s[stack]
 
     def _remove_messages(self, script: Script) -> None:
         """Empty the messages of the site that is to take no time, so that they are not sent."""
@@ -251,6 +261,9 @@ class SampledSimulation:
 
     def _note_sample(self, stack: Stack, seconds: float) -> None:
         """Charge a sample of the user's own work, unless its statement is timed as a whole."""
+        if not self._is_loaded:
+            self._import_s[stack] += seconds
+            return
         if self._skipper.is_timing:
             self._skipper.note_sample(stack, seconds)
             return
@@ -388,6 +401,8 @@ class SampledSimulation:
             chain = self._allgather_computation() if ending == "finished" else []
             observation = observe(run, ending, divide, chain)
         busiest = find_busiest_ranks(self._computed_s, divide, self._request.n)
+        for each in find_busiest_ranks({s: {0: t} for s, t in self._import_s.items()}, divide, 1):
+            busiest.append(each._replace(is_alone=False, is_shared_import=True))
         skipped = {inner[-1] for stack in skipper.stacks for inner, _ in divide(stack)}
         memory = None
         if self._peak_bytes:

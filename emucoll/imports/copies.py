@@ -1,0 +1,188 @@
+"""Gives each rank its own copy of the user's modules, unless it is proven that they keep no state.
+
+A copy is a new import, from code that is compiled once. A rank's copies are in `sys.modules` for
+each of its turns, where `import` and `pickle` look for them. Installed packages remain shared.
+"""
+
+import sys
+from collections.abc import Callable, Iterable
+from functools import cached_property
+from importlib import import_module
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import module_from_spec, spec_from_file_location
+from time import thread_time
+from types import CodeType, ModuleType
+from typing import Any, NamedTuple, TypeAlias
+
+from emucoll.imports.repetition import prepare_for_repeated_imports
+from emucoll.imports.stateless import find_state
+from emucoll.source_files import is_installed, loaded_own_modules, own_modules
+
+Copies: TypeAlias = dict[str, ModuleType]
+"""The modules of one rank, by name."""
+
+
+class Turn(NamedTuple):
+    """Whose copies are in `sys.modules`."""
+
+    modules: "UsersModules"
+    copies: Copies
+
+
+_turn: Turn | None = None
+
+
+def present_turn() -> Turn | None:
+    """Return whose copies are in `sys.modules`; None for the originals."""
+    return _turn
+
+
+class _Loader(SourceFileLoader):
+    """Loads one module again and again."""
+
+    @cached_property
+    def code(self) -> CodeType:
+        # A profile and a check add their marks in the method of the base class.
+        code = super().get_code(self.name) if self.path else None
+        return code or compile("", "<namespace package>", "exec")
+
+    def get_code(self, fullname: str) -> CodeType:
+        return self.code
+
+
+class _Finder:
+    """An entry of `sys.meta_path` that spares each rank the search for its modules."""
+
+    @staticmethod
+    def find_spec(name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        return None if _turn is None else _turn.modules.specs.get(name)
+
+
+class UsersModules:
+    """A module that the user has named, with all of the user's modules that it may import."""
+
+    def __init__(self, root: str, imported: Iterable[str]) -> None:
+        """`root` has been imported. That has added the modules `imported`, perhaps by names that
+        it has computed.
+        """
+        self.root = root
+        package = root.partition(".")[0]
+
+        def is_library(file: str, name: str) -> bool:
+            return is_installed(file, name) and name.partition(".")[0] != package
+
+        loaded = loaded_own_modules(imported).items()
+        roots = [root, *(name for name, file in loaded if not is_library(file, name))]
+        files = own_modules(roots, is_library)
+        files = {name: file for name, file in files.items() if file.endswith(".py")}
+        files.pop("__main__", None)  # it is emucoll, or the script that has called emucoll
+        self.copied_because = find_state(files)
+        """The variable or the line that may give ranks a state; None if they share the modules."""
+        self.names: set[str] = set()
+        self.specs: dict[str, ModuleSpec] = {}
+        """How to import each of these that has been imported before."""
+        self._templates: dict[str, dict[str, Any]] = {}
+        """The globals of each such module before its code runs."""
+        for name in files:
+            self._add(name, files[name])
+        self._known = set(sys.modules)
+        self._known_count = len(sys.modules)
+
+    def _add(self, name: str, file: str) -> None:
+        """Let each rank import a module for itself. The file of a namespace package is empty."""
+        self.names.add(name)
+        parent = name.rpartition(".")[0]
+        if parent and parent not in self.names:  # it gets the module as an attribute
+            self._add(parent, getattr(sys.modules.get(parent), "__file__", None) or "")
+        if name in sys.modules:
+            folders = getattr(sys.modules[name], "__path__", None)
+            spec = spec_from_file_location(name, file, loader=_Loader(name, file))
+            assert spec is not None
+            spec.submodule_search_locations = None if folders is None else list(folders)
+            spec.has_location = bool(file)
+            self.specs[name], self._templates[name] = spec, vars(module_from_spec(spec))
+
+    def take_turn(self, copies: Copies, function: Callable[..., Any], *arguments: object) -> Any:
+        """Call a function with a rank's copies in `sys.modules`. What it imports of the user's
+        modules is added to them.
+        """
+        global _turn
+        # Turns can nest: a rank that closes a channel resumes its peer at once.
+        outer, _turn = _turn, Turn(self, copies)
+        hidden: Copies = {}
+        self._exchange(copies, hidden)
+        try:
+            return function(*arguments)
+        finally:
+            _turn = outer
+            self._exchange(hidden, copies)
+            if outer is None and len(sys.modules) != self._known_count:
+                self._note_new_modules(copies)
+            if outer is None and len(self.specs) < len(self.names):
+                self._keep_first_copies(copies)
+
+    def _exchange(self, shown: Copies, taken: Copies) -> None:
+        """Move the user's modules from `sys.modules` to `taken`, and show others in their place."""
+        for name in self.names:
+            if (module := sys.modules.pop(name, None)) is not None:
+                taken[name] = module
+            if name in shown:
+                sys.modules[name] = shown[name]
+
+    def _note_new_modules(self, copies: Copies) -> None:
+        """Leave a module that a rank has imported by a computed name to that rank."""
+        for name, file in loaded_own_modules(sys.modules.keys() - self._known).items():
+            if file.endswith(".py") and not is_installed(file, name):
+                copies[name] = sys.modules[name]
+                self._add(name, file)
+        self._known, self._known_count = set(sys.modules), len(sys.modules)
+
+    def _keep_first_copies(self, copies: Copies) -> None:
+        """Let the first copy of a module that only ranks import stand for its original. A sweep
+        looks there for the files on which a result depends.
+        """
+        for name in (self.names - self.specs.keys()) & copies.keys():
+            file = getattr(sys.modules.setdefault(name, copies[name]), "__file__", None)
+            self._add(name, file or "")
+
+    def import_root(self) -> ModuleType:
+        """Return the named module of the rank whose turn it is, and import it if need be."""
+        if _Finder not in sys.meta_path:
+            sys.meta_path.insert(0, _Finder)
+            prepare_for_repeated_imports(lambda: _turn is not None)
+        folders = len(sys.path)
+        try:
+            return self._import(self.root)
+        finally:
+            if len(sys.path) > folders:  # or it would get the same folder from every rank
+                sys.path[:] = dict.fromkeys(sys.path)
+
+    def _import(self, name: str) -> ModuleType:
+        """Do what `importlib.import_module` does, in a tenth of its time."""
+        if name not in self._templates:  # such as an extension module, which cannot be copied
+            return import_module(name)
+        parent_name, _, last = name.rpartition(".")
+        parent = self._import(parent_name) if parent_name else None
+        if name not in sys.modules:
+            module = sys.modules[name] = ModuleType(name)
+            vars(module).update(self._templates[name])
+            exec(module.__loader__.code, vars(module))  # type: ignore[union-attr]
+            if parent is not None:
+                setattr(parent, last, sys.modules[name])
+        return sys.modules[name]
+
+    def repeat_import(self) -> None:
+        """Import the modules for no rank, so that the cost of that can be measured."""
+        copies: Copies = {}
+        self.take_turn(copies, self.import_root)
+        for module in copies.values():
+            vars(module).clear()  # its functions refer to it, and the collector may be off
+
+    @cached_property
+    def import_s(self) -> float:
+        """The CPU time of an import, without that of compiling and of installed packages."""
+        for spec in self.specs.values():
+            spec.loader.get_code(spec.name)  # type: ignore[union-attr]
+        began_s = thread_time()
+        self.repeat_import()
+        return thread_time() - began_s

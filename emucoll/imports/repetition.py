@@ -1,0 +1,51 @@
+"""Adapts the standard library to a module that one process imports thousands of times.
+
+Dataclasses and named tuples generate source and compile it, which takes longer than all else that a
+simulated rank does. The changes stay in place, and have no effect outside of the turns of ranks.
+"""
+
+import collections
+import dataclasses
+import logging
+import typing
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
+
+_compile = lru_cache(maxsize=4096)(compile)
+
+
+def prepare_for_repeated_imports(has_copies: Callable[[], bool]) -> None:
+    """Call this once. `has_copies` returns whether a rank with copies of its own is running."""
+    # These globals come before the built-in functions of the same names.
+    vars(dataclasses)["exec"] = lambda text, *names: exec(_code(text, "exec"), *names)
+    vars(collections)["eval"] = lambda text, *names: eval(_code(text, "eval"), *names)
+    vars(typing)["compile"] = _compile
+    process_class, add_handler = vars(dataclasses)["_process_class"], logging.Logger.addHandler
+    docstrings: dict[tuple[str, str], str | None] = {}
+
+    def process_class_again(cls: type, *options: object) -> Any:
+        """The docstring that a dataclass gets by default takes half of the remaining time."""
+        if cls.__doc__ or not has_copies():
+            return process_class(cls, *options)
+        key = cls.__module__, cls.__qualname__
+        cls.__doc__ = docstrings.get(key)
+        made = process_class(cls, *options)
+        docstrings[key] = made.__doc__
+        return made
+
+    def add_handler_once(logger: logging.Logger, handler: logging.Handler) -> None:
+        """Ranks share their loggers, which would else write each line once for every rank."""
+        if not has_copies() or type(handler).__name__ not in _kinds(logger):
+            add_handler(logger, handler)
+
+    vars(dataclasses)["_process_class"] = process_class_again
+    logging.Logger.addHandler = add_handler_once  # type: ignore[method-assign, assignment]
+
+
+def _code(text: str, mode: str) -> Any:
+    return _compile(text, "<string>", mode)
+
+
+def _kinds(logger: logging.Logger) -> list[str]:
+    return [type(handler).__name__ for handler in logger.handlers]
