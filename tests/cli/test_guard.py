@@ -16,8 +16,6 @@ full = pytest.mark.full
 
 LIMIT = {"EMUCOLL_MEMORY_GIB": "0.6"}
 OWN = """\
-import functools
-
 from emucoll.formation.tcpstore import TcpStoreRing
 
 def slowly():
@@ -59,10 +57,8 @@ async def gather(comm, table):
 async def own_tables(comm):
     await gather(comm, table_of(comm.nranks))
 
-shared_table_of = functools.cache(table_of)
-
-async def shared_table(comm):
-    await gather(comm, shared_table_of(comm.nranks))
+async def no_table(comm):
+    await gather(comm, None)
 """
 TARGET = 2048
 """The tables of so many ranks take 4 GB."""

@@ -240,15 +240,23 @@ class Truth(NamedTuple):
     """What the full run has taken of this machine."""
 
 
+_SHARED_BY_RANKS = """
+import functools, sys
+if "count_ranks" in globals():
+    count_ranks = vars(sys).setdefault("count_ranks", functools.cache(count_ranks))
+computing_s = vars(sys).setdefault("computing_s", {})
+"""
+"""Each rank has its own copy of the design, but all have the same module `sys`."""
 _FULL_RUN = """
-import functools, sys, time, design
+import sys, time, design_in_full as design
 from emucoll import api
 from emucoll.collectives.dry_run import allow_long_turns
 is_program = sys.argv[1] == "--program"
-code = dict(program="design:main", charge_cpu=True) if is_program else dict(allgather="design:main")
+code = dict(allgather="design_in_full:main")
+if is_program:
+    code = dict(program="design_in_full:main", charge_cpu=True)
 helper_s = 0.0
 if hasattr(design, "count_ranks"):
-    design.count_ranks = functools.cache(design.count_ranks)
     if not is_program:  # a program's first rank is charged its time, and the others wait for it
         began_s = time.thread_time()
         design.count_ranks({n})
@@ -268,6 +276,7 @@ def children_cpu_s() -> float:
 
 def run_in_full(made: Design, folder: Path, target: int = TARGET) -> Truth:
     (folder / "design.py").write_text(made.source)
+    (folder / "design_in_full.py").write_text(made.source + _SHARED_BY_RANKS)
     began_s = children_cpu_s()
     command = [sys.executable, "-c", _FULL_RUN.format(n=target, cluster=_CLUSTER), made.option]
     total_s = float(subprocess.check_output(command, cwd=folder))

@@ -23,7 +23,6 @@ from time import monotonic, sleep
 
 GLOBAL_LOCK = threading.Lock()
 PER_THREAD = threading.local()
-ARRIVED = []
 
 
 def barrier(store, rank, world_size):
@@ -242,10 +241,6 @@ def listens(store, rank, world_size):
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
-
-
-def changes_a_global(store, rank, world_size):
-    ARRIVED.append(rank)
 
 
 def chatters(store, rank, world_size):

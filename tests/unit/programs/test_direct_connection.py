@@ -22,13 +22,14 @@ from emucoll.programs.process import Shared
 from emucoll.sim.store_link import StoreLink
 from emucoll.wire import tcpstore
 from emucoll.wire.tcpstore import Op, Request, RequestParser
+from tests.among_ranks import shared
 
 KEYS = ("a", "b", "c", "long" * 30, "never")
 COUNTERS = ("count", "other count")
 TIMEOUTS_S = (0.0, 0.001, 0.002, 0.01)
 PAUSES_S = (0.0, 55e-6, 400e-6, 890e-6, 950e-6, 0.003)
 """With some of these pauses, the answer to a wait is under way when its timeout expires."""
-OBSERVED: list[object] = []
+OBSERVED = shared("observed calls", list[object]())
 """What the calls of all ranks have returned or raised, in the order in which they did."""
 
 

@@ -106,10 +106,12 @@ def test_what_is_made_at_import_is_each_ranks_own(name, save) -> None:
     assert_ok(run(module, np=3, **VIRTUAL))
 
 
-def test_an_event_that_cannot_be_copied_comes_with_a_warning(save) -> None:
-    module = save(f"{IMPORTS}STOP = threading.Event()\ndef main(*_):\n    STOP.set()\n")
-    import_module(module)
-    assert "STOP" in warnings_of(run(module, **VIRTUAL))["shared-globals"]
+def test_a_module_that_the_caller_has_imported_is_copied_and_left_alone(save) -> None:
+    main = "def main(*_):\n    assert not STOP.is_set()\n    STOP.set()\n"
+    module = save(f"{IMPORTS}STOP = threading.Event()\n{main}")
+    original = import_module(module)
+    assert_ok(run(module, **VIRTUAL))
+    assert sys.modules[module] is original and not original.STOP.is_set()
 
 
 MASTER = "(os.environ['MASTER_ADDR'], int(os.environ['MASTER_PORT']))"

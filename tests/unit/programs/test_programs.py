@@ -217,7 +217,6 @@ def test_retries_over_sockets_come_with_a_warning() -> None:
     [
         (samples.exits_with_0, "program-exited", "4 ranks"),
         (samples.listens, "uncounted-sockets", f"py:{line_of(samples.listens, '.listen()')}"),
-        (samples.changes_a_global, "shared-globals", "ARRIVED"),
         (samples.chatters, "output-cut", "200 more lines"),
     ],
 )

@@ -11,6 +11,7 @@ import pytest
 from emucoll import api
 from emucoll.errors import UsageError
 from emucoll.harness.spec.fault_parser import parse_injection
+from tests.planted.own_state import KINDS
 from tests.unit.programs import recovery_samples as samples
 from tests.unit.programs.test_programs import VIRTUAL, line_of
 
@@ -169,27 +170,17 @@ def write_modules(folder: Path, monkeypatch: pytest.MonkeyPatch, **sources: str)
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("index", "state", "change"),
-    [
-        (0, "STATE = [0]", "STATE[0] += 1"),
-        (1, "class STATE: count = 0", "STATE.count += 1"),
-        (2, "class Box: pass\nSTATE = {'box': Box()}", "STATE['box'].count = 1"),
-        (3, "import functools\n@functools.cache\ndef STATE(): pass", "STATE()"),
-    ],
-)
-def test_a_failure_with_shared_globals_is_undecided(
-    index, state, change, tmp_path, monkeypatch
-) -> None:
-    helper = f"{state}\ndef work():\n    {change}\n"
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_restart_resets_the_state_of_a_module(kind: str, tmp_path, monkeypatch) -> None:
+    helper = f"state_in_{kind.replace(' ', '_')}"
     main = (
-        f"import os, state_{index}\ndef main(store, rank, world_size):\n"
-        f"    state_{index}.work()\n    assert os.environ['TORCHELASTIC_RESTART_COUNT'] == '0'\n"
+        f"from {helper} import get, put\ndef main(store, rank, world_size):\n"
+        "    assert get() is None\n    put(rank)\n"
     )
-    write_modules(tmp_path, monkeypatch, **{f"state_{index}": helper, f"uses_state_{index}": main})
-    result = run(f"uses_state_{index}:main", "rank=1:crash@return,back=1s")
-    variable = "STATE.count" if state.startswith("class STATE") else "STATE"
-    assert (result.exit_code, result.recovery.shared_globals) == (4, [f"state_{index}.{variable}"])
+    write_modules(tmp_path, monkeypatch, **{helper: KINDS[kind], f"uses_{helper}": main})
+    result = run(f"uses_{helper}:main", "rank=1:crash@return,back=1s")
+    assert_ok(result)
+    assert len(result.recovery.faults) == 1
 
 
 CHECKOUT = """
@@ -210,7 +201,7 @@ def alone(counts):
 """
 
 
-def test_a_checkout_is_shared_despite_its_logger_but_reset_by_a_restart(
+def test_each_process_has_its_own_copy_of_a_checkout(
     tmp_path, monkeypatch
 ) -> None:
     write_modules(tmp_path / "library", monkeypatch, a_checkout=CHECKOUT)
@@ -218,7 +209,7 @@ def test_a_checkout_is_shared_despite_its_logger_but_reset_by_a_restart(
     fault = "rank=1:crash@return,back=1s"
     assert_ok(run("uses_checkout:main", fault, invariant="uses_checkout:alone"))
     assert_ok(run("uses_checkout:main"))
-    assert sorted(sys.modules["a_checkout"].USERS) == [0, 1, 2]
+    assert sorted(sys.modules["a_checkout"].USERS) == []
 
 
 @pytest.mark.full
