@@ -5,7 +5,8 @@ each of its turns, where `import` and `pickle` look for them. Installed packages
 """
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import cached_property
 from importlib import import_module
 from importlib.machinery import ModuleSpec, SourceFileLoader
@@ -107,6 +108,8 @@ class UsersModules:
         modules is added to them.
         """
         global _turn
+        if _turn is None and len(sys.modules) != self._known_count:
+            self._add_new_modules()  # the ranks of other code may have imported and changed them
         # Turns can nest: a rank that closes a channel resumes its peer at once.
         outer, _turn = _turn, Turn(self, copies)
         hidden: Copies = {}
@@ -117,7 +120,7 @@ class UsersModules:
             _turn = outer
             self._exchange(hidden, copies)
             if outer is None and len(sys.modules) != self._known_count:
-                self._note_new_modules(copies)
+                copies.update(self._add_new_modules())
             if outer is None and len(self.specs) < len(self.names):
                 self._keep_first_copies(copies)
 
@@ -129,13 +132,15 @@ class UsersModules:
             if name in shown:
                 sys.modules[name] = shown[name]
 
-    def _note_new_modules(self, copies: Copies) -> None:
-        """Leave a module that a rank has imported by a computed name to that rank."""
-        for name, file in loaded_own_modules(sys.modules.keys() - self._known).items():
+    def _add_new_modules(self) -> Copies:
+        """Add those of the user's that have been imported by a computed name, and return them."""
+        added = {}
+        for name, file in loaded_own_modules(sys.modules.keys() - self._known - self.names).items():
             if file.endswith(".py") and not is_installed(file, name):
-                copies[name] = sys.modules[name]
+                added[name] = sys.modules[name]
                 self._add(name, file)
         self._known, self._known_count = set(sys.modules), len(sys.modules)
+        return added
 
     def _keep_first_copies(self, copies: Copies) -> None:
         """Let the first copy of a module that only ranks import stand for its original. A sweep
@@ -171,10 +176,12 @@ class UsersModules:
                 setattr(parent, last, sys.modules[name])
         return sys.modules[name]
 
-    def repeat_import(self) -> None:
-        """Import the modules for no rank, so that the cost of that can be measured."""
+    @contextmanager
+    def spare_copy(self) -> Iterator[None]:
+        """Import the modules for no rank, so that the cost can be measured within the block."""
         copies: Copies = {}
         self.take_turn(copies, self.import_root)
+        yield
         for module in copies.values():
             vars(module).clear()  # its functions refer to it, and the collector may be off
 
@@ -184,5 +191,5 @@ class UsersModules:
         for spec in self.specs.values():
             spec.loader.get_code(spec.name)  # type: ignore[union-attr]
         began_s = thread_time()
-        self.repeat_import()
-        return thread_time() - began_s
+        with self.spare_copy():
+            return thread_time() - began_s

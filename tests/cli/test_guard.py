@@ -102,17 +102,17 @@ def test_an_allocation_at_import_is_stopped(emucoll: Commands, folder: Path) -> 
     assert ended.error["code"] == "over-limit" and line_of("slowly") in ended.error["what"]
 
 
-def test_a_sweep_ranks_the_others_and_its_advice_lets_the_large_job_run(
+def test_a_sweep_ranks_the_others_if_one_design_needs_too_much_memory(
     emucoll: Commands, folder: Path
 ) -> None:
     flags = "-np", 8, "--world", "virtual", "--target", TARGET, "--json"
-    allgathers = "own:own_tables,own:shared_table"
+    allgathers = "own:own_tables,own:no_table"
     ended = emucoll("sweep", *flags, "--allgather", allgathers, cwd=folder, env=LIMIT)
     standings = {each["of"].split()[-1]: each for each in ended.document["ranking"]}
-    stopped, shared = standings["own:own_tables"], standings["own:shared_table"]
+    stopped, small = standings["own:own_tables"], standings["own:no_table"]
     assert line_of("table_of") in stopped["unfinished"] and stopped["failure"] is None
-    assert "functools.cache" in stopped["unfinished"]
-    assert (shared["nranks"], shared["unfinished"]) == (TARGET, None) and shared["is_best"]
+    assert "fewer ranks" in stopped["unfinished"] and "cache" not in stopped["unfinished"]
+    assert (small["nranks"], small["unfinished"]) == (TARGET, None) and small["is_best"]
 
 
 @full
@@ -124,7 +124,7 @@ def test_a_profile_suggests_no_run_that_would_be_stopped(emucoll: Commands, fold
 
 @pytest.mark.parametrize("value", ["lots", "0", "nan"])
 def test_a_limit_that_is_no_amount_is_refused(emucoll: Commands, folder: Path, value: str) -> None:
-    flags = "-np", 8, "--world", "virtual", "--allgather", "own:shared_table", "--json"
+    flags = "-np", 8, "--world", "virtual", "--allgather", "own:no_table", "--json"
     ended = emucoll("run", *flags, cwd=folder, env={"EMUCOLL_MEMORY_GIB": value})
     assert ended.exit_code == 2 and "EMUCOLL_MEMORY_GIB" in ended.error["what"]
 

@@ -261,11 +261,11 @@ def test_a_formation_that_starts_a_thread_is_undecided(emucoll: Commands, tmp_pa
 
 
 def test_copies_that_exceed_the_memory_are_undecided(emucoll: Commands, tmp_path: Path) -> None:
-    (tmp_path / "mine.py").write_text(f"ROUTES = b'1' * 2**24\n{STATE}{PROGRAM}")
+    (tmp_path / "mine.py").write_text(f"import os\nROUTES = b'1' * 2**24\n{STATE}{PROGRAM}")
     flags = "-np", 64, "--world", "virtual", "--program", "mine:main", "--json"
     ended = emucoll("run", *flags, cwd=tmp_path, env={"EMUCOLL_MEMORY_GIB": "0.5"})
     assert (ended.exit_code, ended.error["code"]) == (4, "over-limit")
-    assert "mine.py:1" in ended.error["what"]
+    assert "mine.py:2" in ended.error["what"]
 
 
 def test_a_library_that_refuses_a_second_import_is_no_failure(

@@ -61,7 +61,7 @@ STATEFUL = KINDS | {
     "factory": "import dataclasses as d, itertools\n@d.dataclass\nclass A:\n"
     "    a: int = d.field(default_factory=itertools.count().__next__)",
     "member": "import enum\nclass A(enum.Enum):\n    B = 1\n    def f(self):\n        self.n = 1",
-    "frozen": "import dataclasses as d\n@d.dataclass(frozen=True)\nclass A:\n    a: list\nB = A([])",
+    "frozen": "import dataclasses as d\n@d.dataclass(frozen=True)\nclass A:\n a: list\nB = A([])",
     "lock": "import threading\nLOCK = threading.Lock()",
     "rank": "import os\nRANK = os.getenv('LOCAL_RANK')",
     "whole environment": "from os import environ\nNAMES = tuple(environ)",
@@ -72,7 +72,7 @@ STATEFUL = KINDS | {
     "local import": "def f():\n    import time\n    return time.time()\nBEGAN = f()",
     "deleted import": "import time\nBEGAN = time.time()\ndel time",
     "default": "import socket\ndef f(host=socket.gethostname()): pass",
-    "decorator": "import os\ndef call(f):\n    return f()\n@call\ndef pid():\n    return os.getpid()",
+    "decorator": "import os\ndef go(f):\n    return f()\n@go\ndef pid():\n    return os.getpid()",
     "sleep": "import time\ntime.sleep(0)",
 }
 

@@ -23,6 +23,7 @@ from time import monotonic, sleep
 
 GLOBAL_LOCK = threading.Lock()
 PER_THREAD = threading.local()
+NO_FUNCTION = []
 
 
 def barrier(store, rank, world_size):

@@ -300,7 +300,7 @@ def test_a_rank_that_never_yields_is_stopped(function, texts, monkeypatch) -> No
         ({"program": "takes_two"}, r"it is `def takes_two\(rank, world_size\)`: expected"),
         ({"program": "takes_three"}, r"it is `async def takes_three\(store, rank, world_size\)`"),
         ({"program": "yields"}, "it is a generator"),
-        ({"program": "ARRIVED"}, "it is of type list"),
+        ({"program": "NO_FUNCTION"}, "it is of type list"),
         ({"program": "barier"}, "did you mean 'barrier'"),
         ({"program": ""}, "expected package.module:function"),
         (

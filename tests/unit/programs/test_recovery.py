@@ -201,9 +201,7 @@ def alone(counts):
 """
 
 
-def test_each_process_has_its_own_copy_of_a_checkout(
-    tmp_path, monkeypatch
-) -> None:
+def test_each_process_has_its_own_copy_of_a_checkout(tmp_path, monkeypatch) -> None:
     write_modules(tmp_path / "library", monkeypatch, a_checkout=CHECKOUT)
     write_modules(tmp_path / "job", monkeypatch, uses_checkout=USES_CHECKOUT.format("a_checkout"))
     fault = "rank=1:crash@return,back=1s"

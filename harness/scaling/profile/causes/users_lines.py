@@ -21,7 +21,7 @@ from emucoll.source_files import IMPORT_HOOK_PREFIX, is_users_file
 
 MAX_CALLERS = 24
 """The most calling lines that are kept, so that a recursion cannot make a stack for each depth."""
-RESUMERS = frozenset({"_run_rank", "step", "_run_once", "_resume", "repeat_import"})
+RESUMERS = frozenset({"_run_rank", "step", "_run_once", "_resume"})
 """The functions of emucoll's that run a rank. What has called them is not that rank's code."""
 _COMPREHENSIONS = re.compile(r"(\.<locals>)?\.<(listcomp|setcomp|dictcomp|genexpr)>")
 _EMULATED_FILES = (

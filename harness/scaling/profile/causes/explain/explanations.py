@@ -267,7 +267,7 @@ BACKLOG = Bottleneck(
 def explain_memory(host_bytes: float | None, limit_bytes: float, who: str | None) -> Bottleneck:
     """`host_bytes` is what the ranks of one host need together, if a fit supports a figure."""
     subject = "Each rank" if who is None else who.capitalize()
-    cause = f"{subject} allocates more memory here in a larger job."
+    cause = f"{subject} allocates the memory at this line."
     if host_bytes is not None:
         outcome = "which does not fit into" if host_bytes > limit_bytes else "out of"
         cause += (

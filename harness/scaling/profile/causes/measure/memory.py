@@ -2,7 +2,7 @@
 
 import gc
 import tracemalloc
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 
 from emucoll.errors import OverLimit
@@ -16,6 +16,7 @@ from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
 from emucoll.harness.scaling.profile.causes.users_lines import Line
 from emucoll.harness.scaling.profile.simulate import SimulationFailed
 from emucoll.harness.spec.resolved import resolve
+from emucoll.imports.copies import UsersModules
 from emucoll.loading import shared_modules
 
 MIN_BYTES = 16 * 2**20
@@ -25,6 +26,8 @@ _MIN_CLEAR_BYTES = 4096
 _MAX_JOB_S = 1.0
 """The CPU time up to which a job is measured. Under tracemalloc, it takes several times as long."""
 _MEASURED_SIZES = 4
+_IMPORT_FRAMES = 8
+"""Enough to get from an allocation within NumPy or `json` to the user's line."""
 _MIN_UNFITTED_BYTES = 2**20
 """What a line must hold at the largest size to be reported although its growth fits no curve."""
 
@@ -67,26 +70,37 @@ def find_allocations(small: SmallJobs, max_size: int) -> list[Allocation] | None
         by_size[n] = meter.uses()
     if len(by_size) < 2 and target not in by_size:
         return None
-    of_import = _measure_shared_import(small)
-    for by_rank in by_size.values():
-        for uses in by_rank.values():
-            uses += of_import
+    workload = resolve(small.spec.virtual_run_spec(first.n)).workload
+    for modules in shared_modules(workload.user_modules):  # each real process imports them
+        of_import = _measure_import(modules)
+        for by_rank in by_size.values():
+            for rank in usual_ranks(first.n):
+                by_rank.setdefault(rank, []).extend(of_import)
     allocations = _fit_allocations(by_size, target)
     return sorted(allocations, key=lambda allocation: -allocation.size_bytes.at(target))
 
 
-def _measure_shared_import(small: SmallJobs) -> list[LineUse]:
-    """Return the lines of the imports that the ranks share here. Each real process runs them."""
-    meter = MemoryMeter([0])
-    workload = resolve(small.spec.virtual_run_spec(small.runs[0].n)).workload
+def _measure_import(modules: UsersModules) -> list[LineUse]:
+    """Return the memory of an import by line. Tracing each line, as for ranks, would take minutes
+    for a large table. So only what is kept has its line, and the largest gets the rest of the peak.
+    """
+    tracemalloc.start(_IMPORT_FRAMES)
     try:
-        meter.begin_turn(0)
-        for modules in shared_modules(workload.user_modules):
-            modules.repeat_import()
+        with modules.spare_copy():
+            (held_bytes, peak_bytes) = tracemalloc.get_traced_memory()
+            if peak_bytes < MIN_BYTES:
+                return []
+            statistics = tracemalloc.take_snapshot().statistics("traceback")
     finally:
-        meter.end_turn()
-        meter.end_job()
-    return meter.uses()[0]
+        tracemalloc.stop()
+    files = {spec.origin for spec in modules.specs.values()}
+    by_line: Counter[Line] = Counter()
+    for statistic in statistics:
+        if frames := [frame for frame in statistic.traceback if frame.filename in files]:
+            by_line[Line(frames[-1].filename, frames[-1].lineno, "<module>")] += statistic.size
+    for line, _ in by_line.most_common(1):
+        by_line[line] += peak_bytes - held_bytes
+    return [LineUse(line, (), size_bytes=size_bytes) for line, size_bytes in by_line.items()]
 
 
 def _fit_allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) -> list[Allocation]:
