@@ -91,6 +91,8 @@ class Shared:
     """Whether a fault may have to interrupt a sleep."""
     copied_modules: UsersModules | None = None
     """The user's modules, if each rank imports them for itself."""
+    imported_objects: int = 0
+    """The objects that these imports have made since the last collection. They are no garbage."""
     usage: Usage = field(default_factory=Usage)
     sockets: "WeakKeyDictionary[socket, EmulatedProcess]" = field(default_factory=WeakKeyDictionary)
     """The plain sockets of a run with faults."""
@@ -139,7 +141,9 @@ class Shared:
         self.turns += 1
         self._turn_began_s = perf_counter()
         if self._turn_began_s > self._next_reading_s:
-            if gc.get_count()[0] > COLLECT_AFTER_OBJECTS + _OBJECTS_PER_CALL * rank.trace.count:
+            held = _OBJECTS_PER_CALL * rank.trace.count + self.imported_objects
+            if gc.get_count()[0] > COLLECT_AFTER_OBJECTS + held:
+                self.imported_objects = 0
                 gc.collect(0)  # only the youngest generation, so that no object is searched twice
             cpu_s = thread_time()
             self._turn_began_s = perf_counter()

@@ -1,6 +1,7 @@
 """Runs a program on the ranks of one worker, or of one simulation."""
 
 import asyncio
+import gc
 import inspect
 import random
 import traceback
@@ -125,8 +126,11 @@ class ProgramRun:
         return result
 
     def _call_own_copy(self, *arguments: object) -> object:
-        name = self.program.path.partition(":")[2]
-        return getattr(self.program.modules.import_root(), name)(*arguments)
+        objects_before, turns_before = gc.get_count()[0], self.shared.turns
+        module = self.program.modules.import_root()
+        if self.shared.turns == turns_before:  # or other ranks have run meanwhile
+            self.shared.imported_objects += gc.get_count()[0] - objects_before
+        return getattr(module, self.program.path.partition(":")[2])(*arguments)
 
     def _mention_real_sockets(self, error: Exception) -> None:
         """A failed run has no warnings about its calls, but this one may explain the failure."""

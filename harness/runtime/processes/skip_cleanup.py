@@ -94,6 +94,15 @@ def abandon(simulation: object) -> None:
         gc.freeze()  # the garbage collector need not look through it either
 
 
+def skip_last_collection() -> None:
+    """Let a command end without a search for cycles, which takes a quarter of its time if each of
+    many ranks has had classes of its own. Python still frees the modules in `sys.modules`.
+    """
+    if _may_abandon:
+        atexit.unregister(gc.freeze)
+        atexit.register(gc.freeze)
+
+
 @contextmanager
 def pause_gc() -> Iterator[None]:
     """Turn Python's garbage collector off during a `with` block. It looks for cycles, which hardly

@@ -28,7 +28,12 @@ from emucoll.harness.runtime.failure.program import is_timeout
 from emucoll.harness.runtime.failure.recovery import judge_returns
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.signals import interrupt_between_events
-from emucoll.harness.runtime.processes.skip_cleanup import abandon, may_abandon, pause_gc
+from emucoll.harness.runtime.processes.skip_cleanup import (
+    abandon,
+    may_abandon,
+    pause_gc,
+    skip_last_collection,
+)
 from emucoll.harness.runtime.ranks.program import ProgramRanks
 from emucoll.harness.runtime.ranks.rank_report import report_ranks
 from emucoll.harness.runtime.ranks.server_report import report_servers
@@ -78,6 +83,8 @@ if TYPE_CHECKING:
 MAX_STUCK_KEYS = 8
 """The largest number of the store's unset keys that a failed run reports."""
 _SHORTEST_TOTAL_S = 1e-12
+_MAX_FINALIZED_RANKS = 8192
+"""Freeing the cycles of so many ranks at the end of a command takes up to half a second."""
 
 
 class VirtualRun(SimulatedCluster):
@@ -85,6 +92,8 @@ class VirtualRun(SimulatedCluster):
 
     def __init__(self, resolved: Resolved, setting: Setting, path: Path | None = None) -> None:
         super().__init__(resolved, setting, path)
+        if self.spec.nranks > _MAX_FINALIZED_RANKS:
+            skip_last_collection()
         self.last_done: int | None = None
         """The rank that finished last."""
         self._tasks: dict[int, DirectTask] = {}
