@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import redirect_stdout
 from dataclasses import replace
 from functools import lru_cache, partial
+from io import StringIO
 from time import thread_time
 from types import ModuleType
 from typing import Any, NamedTuple, get_args
@@ -382,7 +383,7 @@ def _try_copy(kind: str, path: str, modules: UsersModules) -> None:
     """Raise Undecided if a library refuses a second import, as a registry of names does. No real
     process makes one. Every other failure is left to the ranks.
     """
-    with redirect_stdout(sys.stderr), guarded():
+    with redirect_stdout(StringIO()), guarded():
         try:
             modules.take_turn({}, modules.import_root)
         except (Exception, SystemExit) as error:

@@ -6,11 +6,12 @@ each of its turns, where `import` and `pickle` look for them. Installed packages
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout, suppress
 from functools import cached_property
 from importlib import import_module
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
+from io import StringIO
 from time import thread_time
 from types import CodeType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
@@ -49,6 +50,13 @@ class _Loader(SourceFileLoader):
 
     def get_code(self, fullname: str) -> CodeType:
         return self.code
+
+
+def _is_importing_copy() -> bool:
+    frame = sys._getframe().f_back
+    while frame is not None and frame.f_code.co_name != "<module>":
+        frame = frame.f_back
+    return frame is not None and isinstance(frame.f_globals.get("__loader__"), _Loader)
 
 
 class _Finder:
@@ -154,7 +162,7 @@ class UsersModules:
         """Return the named module of the rank whose turn it is, and import it if need be."""
         if _Finder not in sys.meta_path:
             sys.meta_path.insert(0, _Finder)
-            prepare_for_repeated_imports(lambda: _turn is not None)
+            prepare_for_repeated_imports(_is_importing_copy)
         folders = len(sys.path)
         try:
             return self._import(self.root)
@@ -180,7 +188,9 @@ class UsersModules:
     def spare_copy(self) -> Iterator[None]:
         """Import the modules for no rank, so that the cost can be measured within the block."""
         copies: Copies = {}
-        self.take_turn(copies, self.import_root)
+        # Only the first import of code that ranks share has to succeed, and to show its output.
+        with suppress(Exception), redirect_stdout(StringIO()):
+            self.take_turn(copies, self.import_root)
         yield
         for module in copies.values():
             vars(module).clear()  # its functions refer to it, and the collector may be off

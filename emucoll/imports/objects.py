@@ -25,7 +25,7 @@ from typing import Any
 
 import numpy as np
 
-CONSTANT_TYPES = {
+_CONSTANT_TYPES = {
     *(NoneType, bool, int, float, complex, str, bytes, range, timedelta, object),
     *(re.Pattern, struct.Struct, GenericAlias, UnionType, MemberDescriptorType),
     *(logging.Logger, logging.RootLogger),  # a copy of the module would get the same logger
@@ -60,7 +60,7 @@ class Objects:
         Raises MayHaveState for anything else.
         """
         kind = type(value)  # `isinstance` would run the code of a proxy
-        if kind in CONSTANT_TYPES:
+        if kind in _CONSTANT_TYPES:
             return 0
         if kind is np.ndarray and value.dtype.kind in "biuf":
             return max(1, int(value.ndim))

@@ -1,7 +1,7 @@
 """Adapts the standard library to a module that one process imports thousands of times.
 
 Dataclasses and named tuples generate source and compile it, which takes longer than all else that a
-simulated rank does. The changes stay in place, and have no effect outside of the turns of ranks.
+simulated rank does. The changes stay in place, and show only in the copies.
 """
 
 import collections
@@ -15,8 +15,8 @@ from typing import Any
 _compile = lru_cache(maxsize=4096)(compile)
 
 
-def prepare_for_repeated_imports(has_copies: Callable[[], bool]) -> None:
-    """Call this once. `has_copies` returns whether a rank with copies of its own is running."""
+def prepare_for_repeated_imports(is_copying: Callable[[], bool]) -> None:
+    """Call this once. `is_copying` returns whether the copy of a module is being made."""
     # These globals come before the built-in functions of the same names.
     vars(dataclasses)["exec"] = lambda text, *names: exec(_code(text, "exec"), *names)
     vars(collections)["eval"] = lambda text, *names: eval(_code(text, "eval"), *names)
@@ -26,7 +26,7 @@ def prepare_for_repeated_imports(has_copies: Callable[[], bool]) -> None:
 
     def process_class_again(cls: type, *options: object) -> Any:
         """The docstring that a dataclass gets by default takes half of the remaining time."""
-        if cls.__doc__ or not has_copies():
+        if cls.__doc__ or not is_copying():
             return process_class(cls, *options)
         key = cls.__module__, cls.__qualname__
         cls.__doc__ = docstrings.get(key)
@@ -36,7 +36,7 @@ def prepare_for_repeated_imports(has_copies: Callable[[], bool]) -> None:
 
     def add_handler_once(logger: logging.Logger, handler: logging.Handler) -> None:
         """Ranks share their loggers, which would else write each line once for every rank."""
-        if not has_copies() or type(handler).__name__ not in _kinds(logger):
+        if not is_copying() or type(handler).__name__ not in _kinds(logger):
             add_handler(logger, handler)
 
     vars(dataclasses)["_process_class"] = process_class_again

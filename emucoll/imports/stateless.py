@@ -12,10 +12,11 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import timedelta
 from types import ModuleType
 from typing import Any
 
-from emucoll.imports.objects import CONSTANT_TYPES, MayHaveState, Objects
+from emucoll.imports.objects import MayHaveState, Objects
 from emucoll.source_files import name_line, parse_source
 
 _COMPUTING_PACKAGES = {
@@ -52,7 +53,8 @@ def find_state(files: Mapping[str, str]) -> str | None:
         return f"the later import of {later[0]}"
     try:
         sources = [_Source(name, files) for name in files]
-        objects = Objects(files, set().union(*(source.written_names for source in sources)))
+        names = (source.written_names | source.aliases for source in sources)
+        objects = Objects(files, set().union(*names))
         for source in sources:
             source.add_globals(objects)
         for source in sources:
@@ -60,6 +62,8 @@ def find_state(files: Mapping[str, str]) -> str | None:
         _check_import(sources, objects)
     except MayHaveState as doubt:
         return str(doubt)
+    except RecursionError:
+        return "a deeply nested expression"
     return None
 
 
@@ -117,6 +121,7 @@ class _Source:
         }
         self.definitions = [node for node in self._parents if isinstance(node, _Definition)]
         self.written_names = {definition.name for definition in self.definitions}
+        self.aliases = {node.asname or "" for node in self._parents if isinstance(node, ast.alias)}
         self._from_libraries: set[str] = set()
         for node in self._parents:
             if isinstance(node, ast.Name | ast.Attribute) and not isinstance(node.ctx, ast.Load):
@@ -176,9 +181,8 @@ class _Source:
         user = self._parents[table]
         match user:
             case ast.Subscript(value, index, ast.Load()) if value is table:
-                # A slice of an array is a view of it.
-                has_slice = any(isinstance(part, ast.Slice) for part in ast.walk(index))
-                return self._is_only_read(user, depth if has_slice else depth - 1)
+                may_be_view = re.search(r":|\.\.\.|None|newaxis", ast.unparse(index))  # of an array
+                return self._is_only_read(user, depth if may_be_view else depth - 1)
             case ast.Attribute(attr=method) if isinstance(call := self._parents[user], ast.Call):
                 if method == "get" and call.func is user:
                     return self._is_only_read(call, depth - 1)
@@ -255,11 +259,12 @@ class _Source:
         if callable(value):
             module = str(getattr(value, "__module__", "")).lstrip("_")
             name = f"{module}.{getattr(value, '__name__', '')}"
-            is_known = module.partition(".")[0] in _COMPUTING_PACKAGES or value in CONSTANT_TYPES
+            is_known = module.partition(".")[0] in _COMPUTING_PACKAGES or value is timedelta
             return is_known and not _DEPENDS_ON_PROCESS.search(name)
         try:
-            objects.depth(value)
-        except (MayHaveState, RecursionError):
+            if objects.tables.keys().isdisjoint(_identifiers(node)):  # a large one takes long
+                objects.depth(value)
+        except MayHaveState:
             return False
         return True
 

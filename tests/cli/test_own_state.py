@@ -208,8 +208,8 @@ def test_a_profile_has_the_time_of_the_import(
 
 
 def test_a_shared_import_takes_time_only_with_charge_cpu(emucoll: Commands, tmp_path: Path) -> None:
-    (tmp_path / "slow.py").write_text(f"TOTAL = sum(range(20_000_000))\n{PROGRAM}")
-    (tmp_path / "quick.py").write_text(PROGRAM)
+    (tmp_path / "slow.py").write_text(f"print(sum(range(20_000_000)))\n{PROGRAM}")
+    (tmp_path / "quick.py").write_text(f"print(0)\n{PROGRAM}")
 
     def run(module: str, *options: str):
         flags = "-np", 4, "--world", "virtual", "--program", f"{module}:main", "--json"

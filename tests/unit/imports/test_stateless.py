@@ -47,6 +47,7 @@ STATEFUL = KINDS | {
     "lambda": "T = []\nadd = lambda: T.append(1)",
     "in a tuple": "T = ([],)\ndef f():\n    T[0].append(1)",
     "view": "import numpy\nT = numpy.zeros(4)\ndef f():\n    part = T[1:]\n    part += 1",
+    "whole view": "import numpy\nT = numpy.zeros(4)\ndef f():\n    T[...].fill(1)",
     "defaultdict": "from collections import defaultdict\nT = defaultdict(int)\nf = lambda: T[1]",
     "iterator": "import itertools\nIDS = itertools.count()",
     "generator": "IDS = (i for i in range(9))",
@@ -78,13 +79,14 @@ STATEFUL = KINDS | {
 
 
 @pytest.fixture
-def copied_because(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], str | None]:
+def copied_because(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str | None]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
 
-    def decide(source: str) -> str | None:
+    def decide(source: str, helper: str = "") -> str | None:
         name = f"examined_{next(_numbers)}"
-        (tmp_path / f"{name}.py").write_text(source)
+        (tmp_path / f"{name}_helper.py").write_text(helper)
+        (tmp_path / f"{name}.py").write_text(source.replace("helper", f"{name}_helper"))
         import_module(name)
         reason = UsersModules(name, []).copied_because
         del sys.modules[name]
@@ -101,6 +103,22 @@ def test_a_module_without_state_is_shared(name, copied_because) -> None:
 @pytest.mark.parametrize("name", STATEFUL)
 def test_a_module_that_may_have_state_is_copied(name, copied_because) -> None:
     assert copied_because(STATEFUL[name]) is not None
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import helper\ndef f():\n    helper.TABLE.clear()",
+        "import helper\ndef f():\n    helper.ROLE = 1",
+        "from helper import TABLE as _T\ndef f():\n    _T.clear()",
+        "import helper\ndef f():\n    from helper import TABLE as t\n    t.clear()",
+        "from helper import pid as number\nID = number()",
+    ],
+)
+def test_a_helper_is_copied_for_what_another_module_does(source, copied_because) -> None:
+    helper = f"import os\n{TABLE}def pid():\n    return os.getpid()"
+    assert copied_because("import helper\nf = lambda: helper.TABLE['a'][0]", helper) is None
+    assert copied_because(source, helper) is not None
 
 
 def test_the_reason_is_a_line_or_a_variable(copied_because) -> None:
