@@ -15,10 +15,6 @@ a name that is only a little too long is still shown.
 """
 _LONG_LINE = re.compile(r".{2001,}")
 """Matches a line that would fill more than a terminal of 80 by 25 characters."""
-_ALL_IN_ONE_PROCESS = (
-    "The ranks that share a process here each do that work and keep its result, so the code may "
-    "well be fine on a cluster."
-)
 RAISE_MEMORY_LIMIT = "EMUCOLL_MEMORY_GIB raises the limit."
 
 
@@ -254,9 +250,7 @@ class OverLimit(Undecided):
     @property
     def advice(self) -> str:
         """How to stay within the limit."""
-        advice = ["Use fewer ranks."]
-        if self.line:
-            advice = [f"Look at {self.line}, or use fewer ranks. {_ALL_IN_ONE_PROCESS}"]
+        advice = [f"Look at {self.line}, or use fewer ranks." if self.line else "Use fewer ranks."]
         if self.limit == self.MEMORY:
             advice.append(RAISE_MEMORY_LIMIT)
         return " ".join(advice)

@@ -28,7 +28,7 @@ from emucoll.faulttolerance.views import POLICIES, Policy
 from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation, provides_addresses
 from emucoll.guard import guarded
-from emucoll.imports.copies import UsersModules
+from emucoll.imports.copies import Copies, UsersModules
 from emucoll.own_algorithms import Finder, OwnFormation, register_formation, with_own_copy
 from emucoll.plans import PLANS
 from emucoll.plans.local import LocalWork
@@ -347,10 +347,10 @@ def _with_own_algorithms(path: str, plan: Plan) -> Plan:
     return plan if tuple(steps) == plan.steps else replace(plan, steps=tuple(steps))
 
 
-def shared_modules(module_names: Iterable[str]) -> list[UsersModules]:
-    """Return the modules that ranks share, of the code that has been loaded from these modules."""
-    loaded = (_users_modules[name] for name in dict.fromkeys(module_names))
-    return [modules for modules in loaded if modules.copied_because is None]
+def users_modules(module_names: Iterable[str], are_copied: bool) -> list[UsersModules]:
+    """Return the copied or the shared modules of the code that was loaded from these modules."""
+    loaded = filter(None, map(_users_modules.get, dict.fromkeys(module_names)))
+    return [modules for modules in loaded if (modules.copied_because is not None) == are_copied]
 
 
 def _import_for_ranks(kind: str, path: str) -> UsersModules:
@@ -379,13 +379,20 @@ def _import_for_ranks(kind: str, path: str) -> UsersModules:
     return modules
 
 
+def _resident_bytes() -> int:
+    with open("/proc/self/statm") as statm:
+        return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
 def _try_copy(kind: str, path: str, modules: UsersModules) -> None:
     """Raise Undecided if a library refuses a second import, as a registry of names does. No real
     process makes one. Every other failure is left to the ranks.
     """
     with redirect_stdout(StringIO()), guarded():
         try:
-            modules.take_turn({}, modules.import_root)
+            before_bytes, copies = _resident_bytes(), Copies()
+            modules.take_turn(copies, modules.import_root)
+            modules.copy_bytes = _resident_bytes() - before_bytes
         except (Exception, SystemExit) as error:
             raised_in = traceback.extract_tb(error.__traceback__)[-1].filename
             if is_own_file(raised_in) or isinstance(error, OSError | MemoryError):

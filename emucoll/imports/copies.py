@@ -87,6 +87,8 @@ class UsersModules:
         files.pop("__main__", None)  # it is emucoll, or the script that has called emucoll
         self.copied_because = find_state(files)
         """The variable or the line that may give ranks a state; None if they share the modules."""
+        self.copy_bytes = 0
+        """About how much memory a copy has needed as rank 0 of 1."""
         self.names: set[str] = set()
         self.specs: dict[str, ModuleSpec] = {}
         """How to import each of these that has been imported before."""

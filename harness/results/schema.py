@@ -93,6 +93,8 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
     """
     function: str | None = None
     """The function of a real library that warned of the failure, or in which it crashed or hung."""
+    copied_because: str | None = None
+    """If the ranks' copies of your modules have used up the memory, the reason for the copies."""
     shared_globals: list[str] = []
     """Only in the results of 0.9.0, whose ranks shared the globals of your modules."""
 

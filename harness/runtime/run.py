@@ -3,14 +3,20 @@
 from collections.abc import Callable
 from pkgutil import resolve_name
 
+from msgspec.structs import replace
+
 from emucoll.errors import AlgorithmError, OverLimit
+from emucoll.guard import memory_limit_bytes
+from emucoll.harness.formatting import format_size
 from emucoll.harness.report.progress import Progress
-from emucoll.harness.results.failures import failure_from_exception
+from emucoll.harness.results.failures import failure_from_exception, is_over_limit
 from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.runtime.workloads import runner_of
 from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.workloads import workload_of
+from emucoll.loading import users_modules
 
 
 def run(spec: Spec, progress: Progress) -> RunResult:
@@ -18,9 +24,24 @@ def run(spec: Spec, progress: Progress) -> RunResult:
     is impossible there; every other failure is described in the result.
     """
     try:
-        return _choose_engine(spec)(spec, progress)
+        return _explain_copies(spec, _choose_engine(spec)(spec, progress))
     except (AlgorithmError, OverLimit) as error:
-        return keep_result(failure_from_exception(error, spec), spec.out)
+        return keep_result(_explain_copies(spec, failure_from_exception(error, spec)), spec.out)
+
+
+def _explain_copies(spec: Spec, result: RunResult) -> RunResult:
+    """Say so if the ranks' copies of the user's modules explain most of a lack of memory."""
+    if result.error is None or not is_over_limit(result):
+        return result
+    for modules in users_modules(workload_of(spec).user_modules, are_copied=True):
+        if 2 * modules.copy_bytes * spec.nranks > memory_limit_bytes():
+            cause = (
+                f"Each rank has its own copy of your modules, because of {modules.copied_because}. "
+                f"A copy needs about {format_size(modules.copy_bytes)}, which may well be fine on "
+                "a cluster, but this machine has to hold those of all ranks."
+            )
+            result.error = replace(result.error, cause=cause, copied_because=modules.copied_because)
+    return result
 
 
 def keep_result(result: RunResult, out: str | None) -> RunResult:

@@ -118,7 +118,17 @@ def test_values_that_differ_only_in_large_jobs_are_no_pass(check: Check) -> None
 
 
 @pytest.mark.full
-def test_calls_that_shared_globals_hide_are_no_pass(check: Check) -> None:
+def test_a_call_that_each_process_makes_once_counts_for_every_rank(check: Check) -> None:
     once = "    if not DONE:\n        DONE.append(1)\n        store.get('a/0')\nDONE = []\n"
     ended = check(BASE + once, "--max-np", 128)
-    assert ended.exit_code == 4 and "get at mine.py:10" in not_passed(ended)[0]["note"]
+    requests = [gate for gate in ended.document["gates"] if gate["metric"] == "ranks.requests"]
+    at_128 = next(gate for gate in requests if gate["nranks"] == 128 and gate["base"])
+    assert at_128["candidate"] - at_128["base"] == 2 * 128  # a `get` is two requests
+
+
+@pytest.mark.full
+def test_copies_that_exceed_the_memory_neither_pass_nor_fail(check: Check, monkeypatch) -> None:
+    monkeypatch.setenv("EMUCOLL_MEMORY_GIB", "1")
+    base = BASE + "ROUTES = b'1' * 2**25\n"
+    ended = check(base + "def note():\n    global NOTED\n", base=base)
+    assert ended.exit_code == 4 and "own copy of your modules" in ended.out.decode()

@@ -265,7 +265,7 @@ def test_copies_that_exceed_the_memory_are_undecided(emucoll: Commands, tmp_path
     flags = "-np", 64, "--world", "virtual", "--program", "mine:main", "--json"
     ended = emucoll("run", *flags, cwd=tmp_path, env={"EMUCOLL_MEMORY_GIB": "0.5"})
     assert (ended.exit_code, ended.error["code"]) == (4, "over-limit")
-    assert "mine.py:2" in ended.error["what"]
+    assert "mine.py:2" in ended.error["what"] and ended.error["copied_because"] == "mine.py:4"
 
 
 def test_a_library_that_refuses_a_second_import_is_no_failure(

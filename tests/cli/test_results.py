@@ -42,6 +42,7 @@ ERROR = {
     "stacks",
     "traceback",
     "function",
+    "copied_because",
     "shared_globals",
     "host",
 }

@@ -92,6 +92,9 @@ class Findings:
 
     def profile_options(self, record: RunRecord) -> tuple[str, ...]:
         """Return the options that profile the code of a small run, if it has lines of its own."""
+        stopped = (each.undecided.error for each in self.records if each.undecided is not None)
+        if any(error and error.copied_because for error in stopped):
+            return ()  # the few ranks that fit into the memory are no basis for a projection
         return self.evidence.profile_options[self.spec.runs.index(record.run)]
 
     def finished_runs(self) -> list[Spec]:

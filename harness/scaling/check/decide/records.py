@@ -124,7 +124,7 @@ class RunRecord:
 
     def _is_limit_of_emucoll(self, result: RunResult, other_side: RunResult | None) -> bool:
         """Return whether a run has failed in a way that says nothing about the change."""
-        if is_over_limit(result):
+        if is_over_limit(result) and result.error and not result.error.copied_because:
             # The limits are far above what a small job needs, so it is the change that has done it.
             return other_side is None or not other_side.ok or self.is_at_target
         has_begun = result.kind is not None

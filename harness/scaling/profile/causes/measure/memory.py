@@ -17,7 +17,7 @@ from emucoll.harness.scaling.profile.causes.users_lines import Line
 from emucoll.harness.scaling.profile.simulate import SimulationFailed
 from emucoll.harness.spec.resolved import resolve
 from emucoll.imports.copies import UsersModules
-from emucoll.loading import shared_modules
+from emucoll.loading import users_modules
 
 MIN_BYTES = 16 * 2**20
 """The memory of one rank at the target below which a line is not reported."""
@@ -71,7 +71,7 @@ def find_allocations(small: SmallJobs, max_size: int) -> list[Allocation] | None
     if len(by_size) < 2 and target not in by_size:
         return None
     workload = resolve(small.spec.virtual_run_spec(first.n)).workload
-    for modules in shared_modules(workload.user_modules):  # each real process imports them
+    for modules in users_modules(workload.user_modules, are_copied=False):
         of_import = _measure_import(modules)
         for by_rank in by_size.values():
             for rank in usual_ranks(first.n):

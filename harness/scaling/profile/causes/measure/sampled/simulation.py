@@ -69,7 +69,7 @@ from emucoll.harness.scaling.profile.causes.users_lines import (
 from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.resolved import resolve
-from emucoll.loading import shared_modules
+from emucoll.loading import users_modules
 
 STOP = signal.SIGUSR1
 """The signal with which the profile asks for what a run has shown so far."""
@@ -210,7 +210,7 @@ class SampledSimulation:
 
     def _keep_shared_imports(self, module_names: list[str]) -> None:
         """A rank that imports its own copy of a module is sampled while it does so."""
-        shared = shared_modules(module_names)
+        shared = users_modules(module_names, are_copied=False)
         files = {spec.origin for modules in shared for spec in modules.specs.values()}
         for stack, seconds in list(self._import_s.items()):
             if stack[0].file not in files or seconds < NOTABLE_S:
@@ -321,7 +321,9 @@ class SampledSimulation:
 
     def _note_memory(self, stack: Stack, growth_bytes: int) -> None:
         """Attribute a large change of memory to the running rank, and review the run."""
-        rank = self._run.running_rank() if self._run is not None and stack else None
+        # The ranks' imports come one after another, so a reading may cover several.
+        is_of_one_rank = bool(stack) and stack[0].function != "<module>"
+        rank = self._run.running_rank() if self._run is not None and is_of_one_rank else None
         if rank is not None and abs(growth_bytes) > _MIN_ALLOCATED_BYTES:
             self._allocated_bytes[rank][stack] += max(0, growth_bytes)
             self._held_bytes[rank] += growth_bytes
