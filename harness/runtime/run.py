@@ -35,12 +35,12 @@ def _explain_copies(spec: Spec, result: RunResult) -> RunResult:
         return result
     for modules in users_modules(workload_of(spec).user_modules, are_copied=True):
         if 2 * modules.copy_bytes * spec.nranks > memory_limit_bytes():
-            cause = (
-                f"Each rank has its own copy of your modules, because of {modules.copied_because}. "
-                f"A copy needs about {format_size(modules.copy_bytes)}, which may well be fine on "
-                "a cluster, but this machine has to hold those of all ranks."
+            size, reason = format_size(modules.copy_bytes), modules.copied_because
+            what = (
+                f"{result.error.what}. Each rank needs {size} for its own copy of your modules, "
+                f"because of {reason}"
             )
-            result.error = replace(result.error, cause=cause, copied_because=modules.copied_because)
+            result.error = replace(result.error, what=what, copied_because=reason)
     return result
 
 
