@@ -28,7 +28,7 @@ from emucoll.faulttolerance.views import POLICIES, Policy
 from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation, provides_addresses
 from emucoll.guard import guarded
-from emucoll.imports.copies import Copies, UsersModules
+from emucoll.imports.copies import UsersModules
 from emucoll.own_algorithms import Finder, OwnFormation, register_formation, with_own_copy
 from emucoll.plans import PLANS
 from emucoll.plans.local import LocalWork
@@ -379,20 +379,13 @@ def _import_for_ranks(kind: str, path: str) -> UsersModules:
     return modules
 
 
-def _resident_bytes() -> int:
-    with open("/proc/self/statm") as statm:
-        return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-
 def _try_copy(kind: str, path: str, modules: UsersModules) -> None:
     """Raise Undecided if a library refuses a second import, as a registry of names does. No real
     process makes one. Every other failure is left to the ranks.
     """
     with redirect_stdout(StringIO()), guarded():
         try:
-            before_bytes, copies = _resident_bytes(), Copies()
-            modules.take_turn(copies, modules.import_root)
-            modules.copy_bytes = _resident_bytes() - before_bytes
+            modules.try_copy()
         except (Exception, SystemExit) as error:
             raised_in = traceback.extract_tb(error.__traceback__)[-1].filename
             if is_own_file(raised_in) or isinstance(error, OSError | MemoryError):

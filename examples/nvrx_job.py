@@ -37,8 +37,8 @@ barrier.GPUHealthCheck = lambda: lambda: True
 barrier.get_method_name = str  # for the log, and slow
 launcher._register_ft_rdzv_handler()
 # The store ends with rank 0, so a late node cannot look up there that the job has finished. All
-# simulated ranks share an installed module, and so this flag.
-launcher.job_is_done = False
+# simulated ranks share an installed module, and so this flag. A restarted rank must not reset it.
+launcher.job_is_done = getattr(launcher, "job_is_done", False)
 
 
 def main(store: Store, rank: int, world_size: int) -> None:

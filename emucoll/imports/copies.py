@@ -4,6 +4,7 @@ A copy is a new import, from code that is compiled once. A rank's copies are in 
 each of its turns, where `import` and `pickle` look for them. Installed packages remain shared.
 """
 
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
@@ -67,6 +68,17 @@ class _Finder:
         return None if _turn is None else _turn.modules.specs.get(name)
 
 
+def _install() -> None:
+    if _Finder not in sys.meta_path:
+        sys.meta_path.insert(0, _Finder)
+        prepare_for_repeated_imports(_is_importing_copy)
+
+
+def _resident_bytes() -> int:
+    with open("/proc/self/statm") as statm:
+        return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
 class UsersModules:
     """A module that the user has named, with all of the user's modules that it may import."""
 
@@ -89,6 +101,10 @@ class UsersModules:
         """The variable or the line that may give ranks a state; None if they share the modules."""
         self.copy_bytes = 0
         """About how much memory a copy has needed as rank 0 of 1."""
+        self._patches: list[tuple[object, str, object]] = []
+        """The functions and classes that the first import has put into libraries, by their place.
+        Those of a copy are taken out again, since each would wrap the one before.
+        """
         self.names: set[str] = set()
         self.specs: dict[str, ModuleSpec] = {}
         """How to import each of these that has been imported before."""
@@ -162,13 +178,13 @@ class UsersModules:
 
     def import_root(self) -> ModuleType:
         """Return the named module of the rank whose turn it is, and import it if need be."""
-        if _Finder not in sys.meta_path:
-            sys.meta_path.insert(0, _Finder)
-            prepare_for_repeated_imports(_is_importing_copy)
+        _install()
         folders = len(sys.path)
         try:
             return self._import(self.root)
         finally:
+            for owner, name, value in self._patches:
+                setattr(owner, name, value)
             if len(sys.path) > folders:  # or it would get the same folder from every rank
                 sys.path[:] = dict.fromkeys(sys.path)
 
@@ -185,6 +201,26 @@ class UsersModules:
             if parent is not None:
                 setattr(parent, last, sys.modules[name])
         return sys.modules[name]
+
+    def try_copy(self) -> None:
+        """Learn what a copy needs, and what it replaces in libraries. Raises what it raises."""
+        _install()
+        # `isinstance` would load a lazy object.
+        owners: list[Any] = [each for each in [*sys.modules.values()] if type(each) is ModuleType]
+        for name in self.specs:
+            owners += [v for v in vars(sys.modules[name]).values() if issubclass(type(v), type)]
+        contents = [(owner, dict(vars(owner))) for owner in owners]
+        before_bytes, copies = _resident_bytes(), Copies()
+        try:
+            self.take_turn(copies, self.import_root)
+            self.copy_bytes = _resident_bytes() - before_bytes
+        finally:
+            for owner, before in contents:
+                now = vars(owner)
+                for name, value in before.items():
+                    if now.get(name) is not value and callable(value):
+                        self._patches.append((owner, name, value))
+                        setattr(owner, name, value)
 
     @contextmanager
     def spare_copy(self) -> Iterator[None]:

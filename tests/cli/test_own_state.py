@@ -261,11 +261,11 @@ def test_a_formation_that_starts_a_thread_is_undecided(emucoll: Commands, tmp_pa
 
 
 def test_copies_that_exceed_the_memory_are_undecided(emucoll: Commands, tmp_path: Path) -> None:
-    (tmp_path / "mine.py").write_text(f"import os\nROUTES = b'1' * 2**24\n{STATE}{PROGRAM}")
+    (tmp_path / "mine.py").write_text(f"ROUTES = b'1' * 2**24\n{STATE}{PROGRAM}")
     flags = "-np", 64, "--world", "virtual", "--program", "mine:main", "--json"
     ended = emucoll("run", *flags, cwd=tmp_path, env={"EMUCOLL_MEMORY_GIB": "0.5"})
     assert (ended.exit_code, ended.error["code"]) == (4, "over-limit")
-    assert "mine.py:2" in ended.error["what"] and ended.error["copied_because"] == "mine.py:4"
+    assert "own copy" in ended.error["what"] and ended.error["copied_because"] == "mine.py:3"
 
 
 def test_a_library_that_refuses_a_second_import_is_no_failure(
@@ -289,3 +289,12 @@ def test_copies_do_not_multiply_the_lines_of_a_logger(emucoll: Commands, tmp_pat
     )
     ended = emucoll("run", "-np", 5, "--world", "virtual", "--program", "mine:main", cwd=tmp_path)
     assert ended.err.count("started") == 5
+
+
+def test_copies_do_not_wrap_a_library_again_and_again(emucoll: Commands, tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text(
+        "import shlex\nquote = shlex.quote\nshlex.quote = lambda text: quote(text) + '!'\n"
+        "def main(store, rank, n):\n    assert shlex.quote('a') == 'a!'\n"
+    )
+    ended = emucoll("run", "-np", 5, "--world", "virtual", "--program", "mine:main", cwd=tmp_path)
+    assert ended.exit_code == 0
