@@ -39,7 +39,7 @@ class NetworkComm(Comm):
         it. `table` has the records of all ranks. Blocks that differ from it are added to `wrong`.
         """
         super().__init__(rank.rank, table.n, allgather.ranks_per_host)
-        self._rank, self._function = rank, allgather.function
+        self._rank, self._function, self._modules = rank, allgather.start, rank.modules
         self._script = unpack_operations(operations)
         self._postponed: dict[tuple[bool, int], deque[Operation]] = {}
         """The operations that the function has passed over, by their direction and their peer."""

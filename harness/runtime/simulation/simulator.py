@@ -29,7 +29,12 @@ from emucoll.harness.runtime.failure.program import is_timeout
 from emucoll.harness.runtime.failure.recovery import judge_returns
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.signals import interrupt_between_events
-from emucoll.harness.runtime.processes.skip_cleanup import abandon, may_abandon, pause_gc
+from emucoll.harness.runtime.processes.skip_cleanup import (
+    abandon,
+    may_abandon,
+    pause_gc,
+    skip_last_collection,
+)
 from emucoll.harness.runtime.ranks.program import ProgramRanks
 from emucoll.harness.runtime.ranks.rank_report import report_ranks
 from emucoll.harness.runtime.ranks.server_report import report_servers
@@ -50,7 +55,6 @@ from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
 from emucoll.harness.runtime.simulation.vectorized_path import last_rank
 from emucoll.harness.runtime.state_machine import (
     DeadlineMissed,
-    Failure,
     Interruption,
     RankFailure,
     Standstill,
@@ -80,6 +84,8 @@ if TYPE_CHECKING:
 MAX_STUCK_KEYS = 8
 """The largest number of the store's unset keys that a failed run reports."""
 _SHORTEST_TOTAL_S = 1e-12
+_MAX_FINALIZED_RANKS = 8192
+"""Freeing the cycles of so many ranks at the end of a command takes up to half a second."""
 
 
 class VirtualRun(SimulatedCluster):
@@ -87,6 +93,8 @@ class VirtualRun(SimulatedCluster):
 
     def __init__(self, resolved: Resolved, setting: Setting, path: Path | None = None) -> None:
         super().__init__(resolved, setting, path)
+        if self.spec.nranks > _MAX_FINALIZED_RANKS:
+            skip_last_collection()
         self.last_done: int | None = None
         """The rank that finished last."""
         self._tasks: dict[int, DirectTask] = {}
@@ -142,15 +150,6 @@ class VirtualRun(SimulatedCluster):
             with suppress(Deadlock):  # raised if ranks go on waiting after they were cancelled
                 runner.close()
         return self.outcome
-
-    def fail(self, failure: Failure) -> None:
-        """See SimulatedCluster."""
-        self._note_shared_globals()
-        super().fail(failure)
-
-    def _note_shared_globals(self) -> None:
-        if self.outcome.failure is None and self._program is not None and self.spec.nranks > 1:
-            self.outcome.shared_globals = self._program.assigned_globals()
 
     def _runs_users_code(self) -> bool:
         """Return whether ranks may print. In this process stdout is for the result."""
@@ -399,7 +398,6 @@ class VirtualRun(SimulatedCluster):
         """End the run because no event is left that could wake a waiting rank."""
         if self.outcome.failure is None:
             self._record_who_waits()
-            self._note_shared_globals()
             self.outcome.failure = Standstill(error.at_s)
             if self.program_faults is not None:
                 self.program_faults.conclude()

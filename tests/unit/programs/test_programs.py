@@ -218,7 +218,6 @@ def test_retries_over_sockets_come_with_a_warning() -> None:
     [
         (samples.exits_with_0, "program-exited", "4 ranks"),
         (samples.listens, "uncounted-sockets", f"py:{line_of(samples.listens, '.listen()')}"),
-        (samples.changes_a_global, "shared-globals", "ARRIVED"),
         (samples.chatters, "output-cut", "200 more lines"),
     ],
 )
@@ -302,7 +301,7 @@ def test_a_rank_that_never_yields_is_stopped(function, texts, monkeypatch) -> No
         ({"program": "takes_two"}, r"it is `def takes_two\(rank, world_size\)`: expected"),
         ({"program": "takes_three"}, r"it is `async def takes_three\(store, rank, world_size\)`"),
         ({"program": "yields"}, "it is a generator"),
-        ({"program": "ARRIVED"}, "it is of type list"),
+        ({"program": "NO_FUNCTION"}, "it is of type list"),
         ({"program": "barier"}, "did you mean 'barrier'"),
         ({"program": ""}, "expected package.module:function"),
         (
