@@ -208,8 +208,7 @@ def test_each_process_has_its_own_copy_of_a_checkout(tmp_path, monkeypatch) -> N
     write_modules(tmp_path / "job", monkeypatch, uses_checkout=USES_CHECKOUT.format("a_checkout"))
     fault = "rank=1:crash@return,back=1s"
     assert_ok(run("uses_checkout:main", fault, invariant="uses_checkout:alone"))
-    assert_ok(run("uses_checkout:main"))
-    assert sorted(sys.modules["a_checkout"].USERS) == []
+    assert_ok(run("uses_checkout:main", invariant="uses_checkout:alone"))
 
 
 @pytest.mark.full
