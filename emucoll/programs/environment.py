@@ -16,7 +16,7 @@ from emucoll.hosts import host_address, host_name, host_number
 from emucoll.programs.green import suspend
 from emucoll.programs.modules import is_asked_at_import
 from emucoll.programs.patching import Patches, Redirect, refuse
-from emucoll.programs.process import CURRENT, EmulatedProcess
+from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
 from emucoll.programs.usage import calling_line
 
 MASTER_PORT = 29500
@@ -239,11 +239,16 @@ def _process_redirects() -> list[Redirect]:
         # Programs tell a restarted process from the old one by its id.
         return _PID_LIMIT + process.restarts if process.restarts else real_getpid()
 
+    def chdir(_process: EmulatedProcess, path: Any) -> None:
+        # A module may change to its own folder, as the first import has done already.
+        if not (os.path.isdir(path) and os.path.samefile(path, ".")):
+            raise NotEmulated("os.chdir", f"{_SHARED}; use absolute paths")
+
     return [
         Redirect(real_getpid, getpid),
         Redirect(os._exit, exit_rank),
         Redirect(os.abort, refuse("os.abort", f"{_SHARED}; use sys.exit")),
-        Redirect(os.chdir, refuse("os.chdir", f"{_SHARED}; use absolute paths")),
+        Redirect(os.chdir, chdir),
         Redirect(os.fork, refuse("os.fork", f"{_SHARED}; use a thread")),
     ]
 

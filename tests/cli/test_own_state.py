@@ -202,8 +202,8 @@ def test_a_profile_has_the_memory_of_the_import(emucoll: Commands, tmp_path: Pat
 def test_a_profile_has_the_time_of_the_import(
     emucoll: Commands, tmp_path: Path, option: str, rest: str
 ) -> None:
-    source = f"TOTAL = sum(i * i for i in range(3_000_000))\n{rest}"
-    found = findings_of(emucoll, tmp_path, source, option, "mine:main", "--target", 32)
+    source = f"TOTAL = sum(range(10_000_000))\n{rest}"
+    found = findings_of(emucoll, tmp_path, source, option, "mine:main", "--target", 16, "-np", 4)
     assert [finding["resource"] for finding in found] == ["cpu"]
 
 
@@ -297,4 +297,10 @@ def test_copies_do_not_wrap_a_library_again_and_again(emucoll: Commands, tmp_pat
         "def main(store, rank, n):\n    assert shlex.quote('a') == 'a!'\n"
     )
     ended = emucoll("run", "-np", 5, "--world", "virtual", "--program", "mine:main", cwd=tmp_path)
+    assert ended.exit_code == 0
+
+
+def test_a_module_may_change_to_its_own_folder(emucoll: Commands, tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text(f"import os\nos.chdir(os.path.dirname(__file__))\n{PROGRAM}")
+    ended = emucoll("run", "-np", 2, "--world", "virtual", "--program", "mine:main", cwd=tmp_path)
     assert ended.exit_code == 0

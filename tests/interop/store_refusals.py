@@ -8,7 +8,11 @@ import torch.distributed as dist
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import HashStore, init_process_group
 
-MADE_AT_IMPORT = HashStore()
+from emucoll.programs.process import CURRENT
+from tests.among_ranks import shared
+
+# A rank that imports its own copy of this module gets the store of the first import.
+MADE_AT_IMPORT: Any = shared("hash store", None if CURRENT.get() else HashStore())
 
 
 class OwnFileStore(dist.FileStore):

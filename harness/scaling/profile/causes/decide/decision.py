@@ -185,6 +185,9 @@ def _seconds_by_size(cause: Cause, runs: Sequence[Observation]) -> dict[int, flo
     if cause.activity != "computation":
         return {run.n: run.seconds_of(cause) for run in jobs}
     line = cause.site.line
+    computations = [each for run in jobs if (each := run.computation_at(line)) is not None]
+    if computations and computations[-1].is_shared_import:  # it cannot depend on the job's size
+        return dict.fromkeys((run.n for run in jobs), max(each.seconds for each in computations))
     if jobs[-1].is_serial(line):
         # Other costs hide a short chain. The work of all ranks then shows how long it is.
         work_s = {run.n: each.all_ranks_s for run in jobs if (each := run.computation_at(line))}

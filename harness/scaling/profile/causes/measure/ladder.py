@@ -21,6 +21,7 @@ from emucoll.harness.scaling.profile.causes.measure.observation import (
 from emucoll.harness.scaling.profile.causes.measure.prediction import Need, predict
 from emucoll.harness.scaling.profile.causes.measure.sampled.process import START_S, SampledRun
 from emucoll.harness.scaling.profile.spec import BUDGET_S, LONG_BUDGET_S, ProfileSpec
+from emucoll.loading import users_modules
 
 Report: TypeAlias = Callable[[str, float], None]
 """Gets what is being done, and the share of that stage which is over."""
@@ -74,6 +75,10 @@ class Ladder:
         """The sizes that may be run, the largest first."""
         self._runs = {run.n: run for run in small}
         self._tried: set[int] = set()
+        names = (spec.program, spec.formation, spec.allgather)
+        shared = users_modules((name.partition(":")[0] for name in names if name), are_copied=False)
+        self.start_s = START_S + sum(modules.import_s for modules in shared)
+        """The CPU time of a run's process before its first rank starts."""
         self.large_uneven: Observation | None = None
 
     @property
@@ -94,7 +99,7 @@ class Ladder:
         """Return what the smaller runs predict for a size."""
         need = predict(self.finished(below=n) or self.finished(), n)
         size_bytes = max(need.size_bytes, n * MIN_BYTES_PER_RANK)
-        return need._replace(cpu_s=START_S + need.cpu_s, size_bytes=size_bytes)
+        return need._replace(cpu_s=self.start_s + need.cpu_s, size_bytes=size_bytes)
 
     def fits(self, n: int, cpu_s: float) -> bool:
         """Return whether a size is predicted to finish in this time and the other limits."""
@@ -146,7 +151,7 @@ class Ladder:
         # A long step ends at the size that is near enough to predict the largest.
         longest = min(_MAX_STEP * largest.n, self.sizes[0] / _MAX_STEP)
         for n in larger:
-            is_quick = n <= longest and self.fits(n, min(self._left_s, START_S + _QUICK_S))
+            is_quick = n <= longest and self.fits(n, min(self._left_s, self.start_s + _QUICK_S))
             if is_quick or (n <= 4 * largest.n and self.fits(n, self._left_s / 4)):
                 return n
         return larger[-1] if larger and self.fits(larger[-1], self._left_s) else None

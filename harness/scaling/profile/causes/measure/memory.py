@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 
 from emucoll.errors import OverLimit
+from emucoll.guard import guarded
 from emucoll.harness.results.analysis.curves import LINEAR, Curve, as_guess, term
 from emucoll.harness.results.analysis.growth import ALLOCATED, fit_growth
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
@@ -26,6 +27,8 @@ _MIN_CLEAR_BYTES = 4096
 _MAX_JOB_S = 1.0
 """The CPU time up to which a job is measured. Under tracemalloc, it takes several times as long."""
 _MEASURED_SIZES = 4
+_MAX_TRACED_IMPORT_S = 10.0
+"""After that, the whole memory of an import counts for its first line."""
 _IMPORT_FRAMES = 8
 """Enough to get from an allocation within NumPy or `json` to the user's line."""
 _MIN_UNFITTED_BYTES = 2**20
@@ -86,11 +89,16 @@ def _measure_import(modules: UsersModules) -> list[LineUse]:
     """
     tracemalloc.start(_IMPORT_FRAMES)
     try:
-        with modules.spare_copy():
+        with guarded(_MAX_TRACED_IMPORT_S), modules.spare_copy():
             (held_bytes, peak_bytes) = tracemalloc.get_traced_memory()
             if peak_bytes < MIN_BYTES:
                 return []
             statistics = tracemalloc.take_snapshot().statistics("traceback")
+    except OverLimit:
+        tracemalloc.stop()
+        modules.try_copy()
+        first_line = Line(str(modules.specs[modules.root].origin), 1, "<module>")
+        return [LineUse(first_line, (), size_bytes=modules.copy_bytes)]
     finally:
         tracemalloc.stop()
     files = {spec.origin for spec in modules.specs.values()}

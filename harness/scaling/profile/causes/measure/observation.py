@@ -180,7 +180,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     @property
     def executed_s(self) -> float:
         """The CPU time of the last attempt that the user's own code has taken."""
-        return max(0.0, sum(each.all_ranks_s for each in self.busiest_ranks) - self.skipped_s)
+        of_ranks = (each.all_ranks_s for each in self.busiest_ranks if not each.is_shared_import)
+        return max(0.0, sum(of_ranks) - self.skipped_s)
 
     def seconds_of(self, cause: Cause) -> float:
         """Return the time of a cause on the critical path."""

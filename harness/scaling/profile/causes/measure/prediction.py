@@ -42,6 +42,8 @@ def predict(runs: Sequence[Observation], n: int) -> Need:
     last = runs[-1]
     whole_s, executed_s = {}, {}
     for computed in last.busiest_ranks:
+        if computed.is_shared_import:  # it is a part of the start of a run's process
+            continue
         line = computed.stack[-1]
         whole_s[line] = executed_s[line] = _all_ranks_s(runs, line, n)
         if computed.is_skipped:

@@ -17,7 +17,6 @@ from emucoll.harness.scaling.profile.causes.measure.observation import (
     agree_on_lines,
 )
 from emucoll.harness.scaling.profile.causes.measure.prediction import predict_rank_s
-from emucoll.harness.scaling.profile.causes.measure.sampled.process import START_S
 from emucoll.harness.scaling.profile.spec import BUDGET_S, ProfileSpec
 
 _MIN_SHARE = 0.1
@@ -47,7 +46,7 @@ def time_computation(spec: ProfileSpec, ladder: Ladder, report: Report) -> Itera
         chosen = sorted(ranks or usual_ranks(n)[:-1])
         lines = [each.stack[-1] for each, _ in wanted]
         computing_s = len(chosen) * sum(predict_rank_s(runs, line, n) for line in lines)
-        if START_S + computing_s > allowed_s - used_s:
+        if ladder.start_s + computing_s > allowed_s - used_s:
             return
         # The ranks may come to their lines only when the whole job has got there.
         reaching_s = _SEARCH_S + bool(wanted) * 2 * ladder.need(n).simulating_s
