@@ -250,7 +250,9 @@ class OverLimit(Undecided):
     @property
     def advice(self) -> str:
         """How to stay within the limit."""
-        advice = [f"Look at {self.line}, or use fewer ranks." if self.line else "Use fewer ranks."]
+        advice = ["Use fewer ranks."]
+        if self.line:
+            advice = [f"Look at {self.line}.", "A run with fewer ranks may fit."]
         if self.limit == self.MEMORY:
             advice.append(RAISE_MEMORY_LIMIT)
         return " ".join(advice)

@@ -202,8 +202,8 @@ def test_a_profile_has_the_memory_of_the_import(emucoll: Commands, tmp_path: Pat
 def test_a_profile_has_the_time_of_the_import(
     emucoll: Commands, tmp_path: Path, option: str, rest: str
 ) -> None:
-    source = f"TOTAL = sum(range(10_000_000))\n{rest}"
-    found = findings_of(emucoll, tmp_path, source, option, "mine:main", "--target", 16, "-np", 4)
+    source = f"TOTAL = sum(range(4_000_000))\n{rest}"
+    found = findings_of(emucoll, tmp_path, source, option, "mine:main", "--target", 32)
     assert [finding["resource"] for finding in found] == ["cpu"]
 
 

@@ -35,7 +35,7 @@ def _is_users(frame: FrameType | None) -> bool:
 
 
 def _is_starting(frame: FrameType) -> bool:
-    return frame.f_lineno == frame.f_code.co_firstlineno
+    return frame.f_lineno == frame.f_code.co_firstlineno and frame.f_code.co_name != "<module>"
 
 
 class CpuSampler:
