@@ -239,7 +239,7 @@ def test_a_limit_of_the_overlay_is_no_violation_of_a_program(tmp_path: Path) -> 
     """
     job.scripts.write(program, "saving.py", preamble="")
     ended = job.command("ft fuzz", "-np", 2, "--program", "saving:main", "--seeds", 0)
-    assert ended.exit_code == 4 and "overlay" in ended.warnings["undecided-schedules"]
+    assert ended.exit_code == 4 and "the layer" in ended.warnings["undecided-schedules"]
 
 
 MAPPING_PROGRAM = """

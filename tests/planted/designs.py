@@ -251,6 +251,8 @@ _FULL_RUN = """
 import sys, time, design_in_full as design
 from emucoll import api
 from emucoll.collectives.dry_run import allow_long_turns
+from emucoll.harness.report.progress import Silent
+from emucoll.harness.runtime.run import run
 is_program = sys.argv[1] == "--program"
 code = dict(allgather="design_in_full:main")
 if is_program:
@@ -262,7 +264,8 @@ if hasattr(design, "count_ranks"):
         design.count_ranks({n})
         helper_s = time.thread_time() - began_s
 with allow_long_turns(600):
-    result = api.run(api.spec(np={n}, world="virtual", cluster="{cluster}", **code))
+    # Unlike `api.run`, this makes no fork, so the ranks' own times can be read below.
+    result = run(api.spec(np={n}, world="virtual", cluster="{cluster}", **code), Silent())
 assert result.ok, result.error
 # The computation of an AllGather takes no virtual time, so its ranks have timed themselves.
 print(result.total_s + helper_s + (0 if is_program else max(design.computing_s.values())))
