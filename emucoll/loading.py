@@ -37,7 +37,7 @@ from emucoll.plans.releases import registered_name, with_retries_of
 from emucoll.plans.steps import Gather, Local, Plan, Step
 from emucoll.plans.validation import mistakes
 from emucoll.private_files import importing_users_code
-from emucoll.programs.modules import FirstImport
+from emucoll.programs.modules import FirstImport, first_question
 from emucoll.programs.program import Program
 from emucoll.source_files import installed_path, is_own_file, is_users_file, loaded_files
 from emucoll.wire.nccl import CheckInLayout
@@ -389,6 +389,8 @@ def _import_for_ranks(kind: str, path: str) -> UsersModules:
         modules.copied_because = first_import.first_question or modules.copied_because
         if modules.copied_because is not None:
             _try_copy(kind, path, modules)
+            for undo in reversed(first_import.to_undo):
+                undo()
     if first_import.threads and kind != "program":
         raise Undecided(
             f"{kind} {path}: its import starts a thread at {min(first_import.threads.values())}, "
@@ -500,6 +502,11 @@ def _import_failed(kind: str, path: str, error: BaseException) -> UsageError:
     functions = {frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)}
     if kind == "program" and "init_process_group" in functions:
         message += _USE_SCRIPT
+    elif question := first_question():
+        message += (
+            f"\nemucoll first imports your modules as rank 0 of 1, which {question} depends on. If "
+            "that is the cause, move the failing statement into a function."
+        )
     return UsageError(message, error_code=ErrorCode.IMPORT_FAILED)
 
 

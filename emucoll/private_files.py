@@ -15,5 +15,5 @@ def importing_users_code() -> AbstractContextManager[object]:
 
 
 def dry_running_users_code() -> AbstractContextManager[object]:
-    """Return the context of a dry run, whose changes belong to the simulation that follows it."""
+    """Return the context of a dry run, whose changes count only if a simulation replays it."""
     return enclose(True)

@@ -17,6 +17,7 @@ from time import thread_time
 from types import CodeType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
+from emucoll.imports.log_handlers import separate_handlers
 from emucoll.imports.repetition import prepare_for_repeated_imports
 from emucoll.imports.stateless import find_state
 from emucoll.source_files import is_installed, loaded_own_modules, own_modules
@@ -33,6 +34,8 @@ class Turn(NamedTuple):
 
 
 _turn: Turn | None = None
+_STATE = "<state>"
+"""The name of an entry among a rank's copies that is never in `sys.modules`."""
 
 
 def present_turn() -> Turn | None:
@@ -72,6 +75,16 @@ def _install() -> None:
     if _Finder not in sys.meta_path:
         sys.meta_path.insert(0, _Finder)
         prepare_for_repeated_imports(_is_importing_copy)
+        separate_handlers(_state_of_rank)
+
+
+def _state_of_rank() -> dict[Any, Any] | None:
+    """Return a dictionary that lasts as long as the running rank's copies."""
+    if _turn is None:
+        return None
+    if _STATE not in _turn.copies:
+        _turn.copies[_STATE] = ModuleType(_STATE)
+    return vars(_turn.copies[_STATE])
 
 
 def _resident_bytes() -> int:

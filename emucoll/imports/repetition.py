@@ -6,7 +6,6 @@ simulated rank does. The changes stay in place, and show only in the copies.
 
 import collections
 import dataclasses
-import logging
 import typing
 from collections.abc import Callable
 from functools import lru_cache
@@ -21,7 +20,7 @@ def prepare_for_repeated_imports(is_copying: Callable[[], bool]) -> None:
     vars(dataclasses)["exec"] = lambda text, *names: exec(_code(text, "exec"), *names)
     vars(collections)["eval"] = lambda text, *names: eval(_code(text, "eval"), *names)
     vars(typing)["compile"] = _compile
-    process_class, add_handler = vars(dataclasses)["_process_class"], logging.Logger.addHandler
+    process_class = vars(dataclasses)["_process_class"]
     docstrings: dict[tuple[str, str], str | None] = {}
 
     def process_class_again(cls: type, *options: object) -> Any:
@@ -34,18 +33,8 @@ def prepare_for_repeated_imports(is_copying: Callable[[], bool]) -> None:
         docstrings[key] = made.__doc__
         return made
 
-    def add_handler_once(logger: logging.Logger, handler: logging.Handler) -> None:
-        """Ranks share their loggers, which would else write each line once for every rank."""
-        if not is_copying() or type(handler).__name__ not in _kinds(logger):
-            add_handler(logger, handler)
-
     vars(dataclasses)["_process_class"] = process_class_again
-    logging.Logger.addHandler = add_handler_once  # type: ignore[method-assign, assignment]
 
 
 def _code(text: str, mode: str) -> Any:
     return _compile(text, "<string>", mode)
-
-
-def _kinds(logger: logging.Logger) -> list[str]:
-    return [type(handler).__name__ for handler in logger.handlers]

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from multiprocessing.process import BaseProcess
 from subprocess import Popen
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ from typing import Any, NoReturn, TextIO
 
 from emucoll.hosts import host_address, host_name, host_number
 from emucoll.programs.green import suspend
-from emucoll.programs.modules import is_asked_at_import
+from emucoll.programs.modules import is_asked_at_import, undo_if_copied
 from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
 from emucoll.programs.usage import calling_line
@@ -87,9 +88,20 @@ class _RankEnvironment(os._Environ[str]):
             return _VARIABLES_AT_FIRST_IMPORT[key]
         return super().__getitem__(key)
 
+    def _note_change_by_import(self, key: str) -> None:
+        """Ranks that import the modules themselves must not inherit the change. C code and
+        subprocesses still see it, since they see none of a rank's own.
+        """
+        values, name = vars(self)["_data"], self.encodekey(key)
+        if name in values:
+            undo_if_copied(partial(values.__setitem__, name, values[name]))
+        else:
+            undo_if_copied(partial(values.pop, name, None))
+
     def __setitem__(self, key: str, value: str) -> None:
         process = CURRENT.get()
         if process is None:
+            self._note_change_by_import(key)
             super().__setitem__(key, value)
             return
         self.encodekey(key), self.encodevalue(value)  # these raise TypeError for anything but str
@@ -98,6 +110,7 @@ class _RankEnvironment(os._Environ[str]):
     def __delitem__(self, key: str) -> None:
         process = CURRENT.get()
         if process is None:
+            self._note_change_by_import(key)
             super().__delitem__(key)
         elif key in self:
             process.environment = {**(process.environment or {}), key: None}

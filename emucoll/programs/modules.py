@@ -5,10 +5,12 @@ leave nothing behind that acts for a rank, such as a signal handler or a running
 """
 
 import concurrent.futures.thread
+import logging
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -28,6 +30,8 @@ class FirstImport:
         """The `file:line` that has first asked for something that is a rank's own."""
         self.threads: dict[threading.Thread, str] = {}
         """The threads that it has started, each with the `file:line`."""
+        self.to_undo: list[Callable[[], object]] = []
+        """Takes back its effects, in case each rank imports the modules itself."""
         self._has_ended = False
 
     @contextmanager
@@ -35,10 +39,16 @@ class FirstImport:
         """Return the context in which to import the code."""
         global _first_import
         outer, _first_import = _first_import, self
-        start = threading.Thread.start
+        start, add_handler = threading.Thread.start, logging.Logger.addHandler
+
+        def add_until_copied(logger: logging.Logger, handler: logging.Handler) -> None:
+            undo_if_copied(partial(logger.removeHandler, handler))
+            add_handler(logger, handler)
+
         try:
             with Patches() as patches:
                 patches.set(threading.Thread, "start", lambda thread: self._start(thread, start))
+                patches.set(logging.Logger, "addHandler", add_until_copied)
                 yield
         finally:
             _first_import, self._has_ended = outer, True
@@ -100,3 +110,14 @@ def copy_modules_if_imported_by(frame: FrameType | None) -> bool:
 def is_asked_at_import() -> bool:
     """Return whether the user's own code is reading a rank's identity at its first import."""
     return _first_import is not None and copy_modules_if_imported_by(innermost_users_frame())
+
+
+def undo_if_copied(undo: Callable[[], object]) -> None:
+    """If the user's own code is being first imported, and ranks get copies, call this then."""
+    if _first_import is not None and _first_import.is_own(innermost_users_frame()):
+        _first_import.to_undo.append(undo)
+
+
+def first_question() -> str | None:
+    """Return the line of the running first import that has asked for what is a rank's own."""
+    return None if _first_import is None else _first_import.first_question

@@ -39,19 +39,20 @@ class FileChanges(msgspec.Struct, kw_only=True):
 
 def describe_file_changes(changes: FileChanges) -> list[str]:
     """Return sentences about them."""
-    actions = {
-        "overwrote": changes.overwritten,
-        "removed": changes.removed,
-        "really appended to": changes.appended,
-        "really saved emulated weights in": changes.emulated_checkpoints,
-    }
-    texts = [f"Your code {verb} {name_some(paths)}." for verb, paths in actions.items() if paths]
+    texts = []
     if changes.not_applied:
-        subject = f"your code's changes to {name_some(changes.not_applied)}"
-        what = f"kept {subject} apart" if changes.kept_apart else f"discarded {subject}"
-        if not changes.changed_for_real:
-            what += ", so a real job finds these paths as they were"
-        texts.append(f"emucoll {what}.")
+        paths = name_some(changes.not_applied)
+        fate = "kept" if changes.kept_apart else "discarded"
+        texts.append(f"Your code changed {paths} in a private layer, which emucoll has {fate}.")
+    actions = {
+        "There it overwrote": changes.overwritten,
+        "There it removed": changes.removed,
+        "It really appended to": changes.appended,
+        "It really saved emulated weights in": changes.emulated_checkpoints,
+    }
+    texts += [f"{action} {name_some(paths)}." for action, paths in actions.items() if paths]
+    if changes.not_applied and not changes.changed_for_real:
+        texts.append("A real job finds these paths as they were.")
     if changes.kept_apart is not None:
         texts.append(
             "Each `run` in this folder goes on from the changes that were kept apart. To discard "

@@ -373,6 +373,67 @@ def test_a_run_keeps_the_log_that_an_import_has_opened(
         assert log.read_text() == "started\n" * 8 * runs
 
 
+IMPORTS_OF_RANKS = """
+    import atexit, logging, os
+
+    RANK = os.environ["RANK"]
+    os.environ.setdefault("DEVICE", RANK)
+    if RANK == "0":
+        os.environ["TOKEN"] = "secret"
+        os.mkdir("first")
+    open(f"{RANK}.pid", "x").close()
+    atexit.register(os.remove, f"{RANK}.pid")
+    UNCLOSED = open(f"{RANK}.out", "w")
+    logging.basicConfig(filename="all.log", format="%(message)s")
+    logging.getLogger().addHandler(logging.FileHandler(f"{RANK}.log"))
+
+    def main(store, rank, world_size):
+        assert (os.environ["DEVICE"], "TOKEN" in os.environ) == (RANK, rank == 0)
+        UNCLOSED.write(RANK)
+        logging.error(RANK)
+"""
+
+
+@ci
+@pytest.mark.parametrize("how", PREFIXES)
+@pytest.mark.parametrize("world", ["virtual", "loopback"])
+def test_ranks_leave_the_files_that_real_processes_do(world: str, how: str, tmp_path: Path) -> None:
+    job = Job(tmp_path, how)
+    job.add("ranks.py", IMPORTS_OF_RANKS)
+    write(real := tmp_path / "real", {"ranks.py": textwrap.dedent(IMPORTS_OF_RANKS)})
+    for rank in range(4):
+        command = sys.executable, "-Bc", f"import ranks; ranks.main(None, {rank}, 4)"
+        subprocess.run(command, cwd=real, env=os.environ | {"RANK": str(rank)}, check=True)
+    (real / "ranks.py").unlink()
+    ended = job.command("run", "-np", 4, "--program", "ranks:main", "--world", world)
+    assert ended.exit_code == 0, ended.error
+
+    def lines_in(folder: Path) -> dict[str, object]:
+        return {p.name: p.is_dir() or sorted(p.read_text().split()) for p in folder.iterdir()}
+
+    kept = Path(f"{ended.document['file_changes']['kept_apart']}/.emucoll-tree{job.folder}")
+    assert lines_in(kept) == lines_in(real)
+
+
+@ci
+@pytest.mark.parametrize("nranks", [4, 512])
+def test_a_simulated_allgather_changes_its_files_once(nranks: int, tmp_path: Path) -> None:
+    job = Job(tmp_path)
+    once = CODE.replace("harm()", "open('lock', 'x').close()")
+    job.add("once.py", once)
+    ended = job.command("run", "-np", nranks, "--allgather", "once:gather", "--world", "virtual")
+    assert (ended.exit_code, ended.document["file_changes"]["not_applied"][-1]) == (0, "lock")
+
+
+@ci
+def test_ranks_that_together_open_too_many_files_are_not_blamed(tmp_path: Path) -> None:
+    job = Job(tmp_path)
+    job.prefix = "prlimit", "--nofile=256"
+    job.add("logs.py", "LOG = open('all.log', 'a')\ndef main(store, rank, n): store.add('a', 1)")
+    ended = job.command("run", "-np", 512, "--program", "logs:main", "--world", "virtual")
+    assert ended.exit_code == 4 and "limit on open files" in ended.error["cause"]
+
+
 @ci
 @pytest.mark.parametrize("how", ["namespace", "landlock"])
 def test_a_direct_folder_is_changed_for_real(how: str, tmp_path: Path) -> None:

@@ -1,5 +1,8 @@
 """Keeps a limit of the private layer of files from counting as a failure, or as a pass."""
 
+import errno
+import os
+
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
@@ -9,6 +12,8 @@ from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE, explain_limit, 
 from emucoll.harness.runtime.outcome import FilesOfRun, Outcome
 from emucoll.harness.runtime.state_machine import Rejection
 
+_NO_DESCRIPTOR = f"[Errno {errno.EMFILE}] {os.strerror(errno.EMFILE)}: "
+"""The name of a file follows. A socket has none, and its limit is the cluster's."""
 _COULD_NOT_WRITE = RunError(code=ErrorCode.UNDECIDED, what="Your code could not write a file.")
 
 
@@ -27,6 +32,10 @@ def error_of_layer(
     if not files.confinement.bypasses or (failure and failure.code == ErrorCode.INTERRUPTED):
         return None  # the run has had no layer
     text = printed if failure is None else f"{failure.what}\n{failure.evidence}\n{printed}"
+    if failure is not None and _NO_DESCRIPTOR in text:
+        cause = "Many ranks share one process here, and with it the limit on open files."
+        advice = "Close files after use, use fewer ranks, or raise `ulimit -n`."
+        return replace(failure, code=ErrorCode.UNDECIDED, cause=cause, next=advice)
     limit = files.full_disk
     limit = limit or explain_limit(lines_with_limits(text), files.confinement, failure is not None)
     if failure is not None:

@@ -32,7 +32,7 @@ from emucoll.harness.runtime.private_files.crash_points import Writer, change_to
 from emucoll.harness.runtime.private_files.unrestricted import UnrestrictedThread
 from emucoll.harness.runtime.torch_files import functions_with_paths
 from emucoll.programs.clocks import pause
-from emucoll.programs.modules import copy_modules_if_imported_by
+from emucoll.programs.modules import copy_modules_if_imported_by, undo_if_copied
 from emucoll.programs.patching import Patches, Redirect
 from emucoll.programs.process import CURRENT, EmulatedProcess
 from emucoll.programs.termination import exit_handlers, keep_exit_handler
@@ -73,17 +73,25 @@ class LayerCalls:
         self._unlayered: dict[str, bool] = {}
         self._calls = interception.Calls(self.layer)
         self._functions_of_os = interception.functions_of_os(self._calls)
+        self._with_exit_handlers: dict[int, EmulatedProcess] = {}
         self._lock_holders: dict[int, EmulatedProcess] = {}
         self._written_files: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def _observe(self, operation: str, *paths: str) -> AbstractContextManager[None]:
-        # All ranks share the handlers of `logging`, so one import has to open their files.
-        if CURRENT.get() is None and not is_within("logging"):
-            self.is_import_repeated |= copy_modules_if_imported_by(users_frame())
+        if CURRENT.get() is None:
+            undo_if_copied(partial(setattr, self, "is_import_repeated", True))
+            if not is_within("logging"):  # one handler can serve all ranks
+                copy_modules_if_imported_by(users_frame())
         return change_to_file(self.has_crash_points, operation, *paths)
 
-    def flush_files(self) -> None:
-        """Write what is left in the buffers of open files, as the end of a process would."""
+    def end_processes(self) -> None:
+        """Do what Python does when the ranks exit: run their handlers, and flush their files."""
+        while self._with_exit_handlers:
+            _, process = self._with_exit_handlers.popitem()
+            has_exited = not (process.is_dead or self.has_crash_points)
+            for handler in reversed(exit_handlers(process)) if has_exited else ():
+                with suppress(Exception, SystemExit):  # it does not change a process's exit code
+                    _call_for_user(handler)
         for file in list(self._written_files):
             with suppress(OSError, ValueError):  # the disk is full, or it has been closed
                 file.flush()
@@ -219,12 +227,12 @@ class LayerCalls:
                     _real_flock(descriptor, fcntl.LOCK_UN)
 
     def register_at_exit(self, original: Any, function: Any, /, *rest: Any, **options: Any) -> Any:
-        """Let an exit handler have the layer, too. Where ranks can crash, each keeps its own."""
+        """Keep a rank's exit handler for the end of its run. Any other gets the layer, too."""
         process, handler = CURRENT.get(), partial(function, *rest, **options)
         if process is None:
             copy_modules_if_imported_by(users_frame())
-        elif self.has_crash_points:
-            keep_exit_handler(process, handler)
+        elif keep_exit_handler(process, handler) or self.has_crash_points:
+            self._with_exit_handlers[id(process)] = process
             return function
         original(_ExitHandler(handler))
         return function
@@ -346,8 +354,13 @@ class Files(Protocol):
 _active: Files | None = None
 
 
+def _call_for_user(handler: Callable[[], object]) -> None:
+    """Make a call count as the user's, even if it is one of `shutil.rmtree` itself."""
+    weakref.finalize(handler, handler)()  # see `is_users_call`
+
+
 class _ExitHandler:
-    """Runs a handler of the user's code as a call of that code, even if it is `shutil.rmtree`."""
+    """Runs an exit handler of the user's code within the layer."""
 
     def __init__(self, handler: partial[Any]) -> None:
         self._handler = handler
@@ -355,7 +368,7 @@ class _ExitHandler:
     def __call__(self) -> None:
         if _active is not None:
             with _active.inside():
-                weakref.finalize(self, self._handler)()  # see `is_users_call`
+                _call_for_user(self._handler)
 
     def __eq__(self, function: object) -> bool:  # for `atexit.unregister`
         return bool(function == self._handler.func)

@@ -17,11 +17,11 @@ import secrets
 import shutil
 import sys
 import tempfile
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from re import Pattern
+from threading import get_ident  # bound before the threads of ranks get ids of their own
 from typing import NamedTuple
 
 from emucoll.errors import UsageError
@@ -59,6 +59,8 @@ class SharedLayer(NamedTuple):
     confinement: Confinement
     namespace: tuple[str | None, str, str] | None
     """The controller's descriptors, as paths in /proc."""
+    repeats_import: bool
+    """Whether each rank makes the changes of the first import again."""
 
     def join(self) -> None:
         """Enter the namespace for good, if there is one."""
@@ -106,6 +108,8 @@ class ProcessFiles:
         self.unrestricted: UnrestrictedThread | None = None
         self.lasting_calls: LayerCalls | None = None
         """Those for the rest of the process's life, as in a worker, which has the run's layer."""
+        self.shared: SharedLayer | None = None
+        self.repeats_import = False
         self._mounted: _MountedLayer | None = None
         self._after_imports: str | None = None
         """The layer with the kept changes and those of imports, if an import has made any."""
@@ -140,7 +144,7 @@ class ProcessFiles:
     @property
     def is_inside(self) -> bool:
         """True while the calling thread runs the user's code."""
-        return self.lasting_calls is not None or threading.get_ident() in self._threads_inside
+        return self.lasting_calls is not None or get_ident() in self._threads_inside
 
     @contextmanager
     def inside(self) -> Iterator[None]:
@@ -151,13 +155,13 @@ class ProcessFiles:
                     before = stack.enter_context(closing(Namespace.of("thread-self")))
                     stack.callback(before.join, working_folder := posix.getcwd())
                     namespace.join(working_folder)
-                self._threads_inside[threading.get_ident()] = stack
-                stack.callback(self._threads_inside.pop, threading.get_ident())
+                self._threads_inside[get_ident()] = stack
+                stack.callback(self._threads_inside.pop, get_ident())
             yield
 
-    def begin(self, is_dry_run: bool = False, is_simulation: bool = False) -> None:
-        """Discard what earlier code has changed, unless that was the dry run of this simulation."""
-        goes_on = is_simulation and self._is_from_dry_run
+    def begin(self, is_dry_run: bool = False, replays_dry_run: bool = False) -> None:
+        """Discard what earlier code has changed, unless that was a dry run which now counts."""
+        goes_on = replays_dry_run and self._is_from_dry_run
         if not goes_on and (layer := self.take_used_layer()) is not None:
             remove_tree(layer.folder)
         self._is_from_dry_run = is_dry_run
@@ -167,8 +171,8 @@ class ProcessFiles:
         if (mounted := self._mounted) is None or not mounted.is_used():
             return None
         with self.inside():
+            mounted.calls.end_processes()
             gc.collect()  # finalizers may write, too
-            mounted.calls.flush_files()
         self._mounted = None
         mounted.close()
         return mounted.layer
@@ -178,6 +182,7 @@ class ProcessFiles:
         library has made for itself, unless each rank will make these changes again.
         """
         is_repeated = self.calls.is_import_repeated
+        self.repeats_import |= is_repeated
         if (layer := self.take_used_layer()) is None:
             return
         with explaining_errors(self.workspace.root):
@@ -186,6 +191,19 @@ class ProcessFiles:
                     self._after_imports = self._copy_layer(self.workspace.kept)
                 move_changes(layer, entries, Layer(self._after_imports))
             remove_tree(layer.folder)
+
+    @contextmanager
+    def beside_shared_layer(self, shared: SharedLayer) -> Iterator[None]:
+        """Keep what Python changes in a worker's first import out of the ranks' files."""
+        ours, folder = self.lasting_calls, tempfile.mkdtemp(dir=shared.folder)
+        self.shared, self.lasting_calls = None, LayerCalls(folder, shared.below, shared.direct)
+        self.lasting_calls.layer.create()
+        without_overlays = dict.fromkeys(shared.confinement.folders, "of a first import")
+        self.lasting_calls.layer.confine(shared.confinement.without_overlays(without_overlays))
+        try:
+            yield
+        finally:
+            self.shared, self.lasting_calls = shared, ours
 
     def with_changes_of_imports(self, layer: Layer | None) -> Layer | None:
         """Return all that `run` has to keep. Ranks may write to a log that an import has opened."""
@@ -208,7 +226,7 @@ class ProcessFiles:
 
     def close(self) -> None:
         """Keep or discard the layers."""
-        if (inside := self._threads_inside.get(threading.get_ident())) is not None:
+        if (inside := self._threads_inside.get(get_ident())) is not None:
             inside.close()  # the guard ends the process from within the user's code
         mounted, self._mounted = self._mounted, None
         if mounted is not None:
@@ -237,7 +255,9 @@ def files_of_process() -> ProcessFiles | None:
         shared: SharedLayer = pickle.loads(Path(path).read_bytes())
         files.lasting_calls = LayerCalls(shared.folder, shared.below, shared.direct)
         files.lasting_calls.layer.confine(shared.confinement)
+        files.shared = shared
         files.confine(shared.confinement, shared.folder)
+        atexit.register(files.lasting_calls.end_processes)
     else:
         atexit.register(_close_in, os.getpid(), files)
         workspace = files.workspace
@@ -283,6 +303,10 @@ def outside_of_run(is_dry_run: bool) -> Iterator[None]:
     """Enclose an import or a dry run. See `emucoll.private_files`."""
     files = files_of_process()
     assert files is not None
+    if files.shared is not None and files.shared.repeats_import:
+        with files.beside_shared_layer(files.shared):
+            yield
+        return
     if files.is_inside:
         yield
         return

@@ -24,18 +24,22 @@ from emucoll.harness.runtime.processes.file_protection import SHARED_LAYER_VARIA
 
 
 @contextmanager
-def simulating(report: FilesOfRun, has_crash_points: bool) -> Iterator[ProcessFiles | None]:
+def simulating(
+    report: FilesOfRun, has_crash_points: bool, replays_dry_run: bool = False
+) -> Iterator[ProcessFiles | None]:
     """Enclose a run in this process, and fill in `report` at its end. With `has_crash_points`, a
-    fault can strike before each change to a file. Raises UsageError.
+    fault can strike before each change to a file. With `replays_dry_run`, an AllGather does not
+    run again, so the changes of its dry run count. Raises UsageError.
     """
     files = files_of_process()
     if files is None or files.is_inside:  # a run may simulate a part of itself
         yield files
         return
-    files.begin(is_simulation=True)
+    files.begin(replays_dry_run=replays_dry_run)
     files.calls.has_crash_points = has_crash_points
     with files.inside():
         yield files
+        files.calls.end_processes()
     _finish(files.workspace, files.with_changes_of_imports(files.take_used_layer()), report)
 
 
@@ -61,7 +65,8 @@ def sharing_layer(report: FilesOfRun) -> Iterator[str]:
                     user = None if namespace.user is None else f"{own}/{namespace.user}"
                     paths = user, f"{own}/{namespace.mounts}", f"{own}/{namespace.root}"
                 inside = layer.confinement._replace(root="")
-                shared = SharedLayer(layer.folder, workspace.kept, direct, inside, paths)
+                repeats = files is not None and files.repeats_import
+                shared = SharedLayer(layer.folder, workspace.kept, direct, inside, paths, repeats)
                 Path(layer.folder, "shared").write_bytes(pickle.dumps(shared))
             os.environ[SHARED_LAYER_VARIABLE] = f"{layer.folder}/shared"
             running.callback(os.environ.pop, SHARED_LAYER_VARIABLE)

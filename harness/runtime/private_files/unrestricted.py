@@ -6,10 +6,10 @@ still has to save its results, and to start programs such as git, after it has r
 
 import os
 import sys
-import threading
 from collections.abc import Callable
 from functools import partial, partialmethod
 from queue import SimpleQueue
+from threading import Thread, get_ident
 from typing import Any
 
 _Answer = tuple[Any, Exception | None]
@@ -21,7 +21,7 @@ class UnrestrictedThread:
     def __init__(self) -> None:
         # Unlike an executor, these queues also work in a signal handler and at the process's exit.
         self._calls: SimpleQueue[tuple[Callable[[], Any], SimpleQueue[_Answer]]] = SimpleQueue()
-        self._thread = threading.Thread(target=self._serve, name="files", daemon=True)
+        self._thread = Thread(target=self._serve, name="files", daemon=True)
         self._thread.start()
         self._pid = os.getpid()
 
@@ -37,7 +37,7 @@ class UnrestrictedThread:
     def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Call a function in the thread, unless that is the caller or no longer runs."""
         has_ended = os.getpid() != self._pid or sys.is_finalizing()
-        if has_ended or threading.get_ident() == self._thread.ident:
+        if has_ended or get_ident() == self._thread.ident:
             return function(*arguments, **keywords)
         answers: SimpleQueue[_Answer] = SimpleQueue()
         self._calls.put((partial(function, *arguments, **keywords), answers))

@@ -52,6 +52,7 @@ from emucoll.harness.runtime.simulation.cluster import WORKER, SimulatedCluster
 from emucoll.harness.runtime.simulation.limits import LimitWatch
 from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
 from emucoll.harness.runtime.simulation.program_faults import ProgramFaults
+from emucoll.harness.runtime.simulation.strategy import is_vectorized
 from emucoll.harness.runtime.simulation.vectorized_path import last_rank
 from emucoll.harness.runtime.state_machine import (
     DeadlineMissed,
@@ -118,7 +119,9 @@ class VirtualRun(SimulatedCluster):
             return self._simulate(has_users_code=False)
         from emucoll.harness.runtime.private_files.runs import simulating
 
-        with simulating(self.outcome.files, self.spec.private_files) as self.files:
+        coroutines = (gather for gather in self.plan.gathers if gather.is_coroutine)
+        replays = any(is_vectorized(self.spec, self.setting, gather) for gather in coroutines)
+        with simulating(self.outcome.files, self.spec.private_files, replays) as self.files:
             self._simulate(has_users_code=True)
         reject_if_disk_is_full(self.outcome)
         return self.outcome

@@ -176,7 +176,7 @@ def test_only_a_run_starts_from_what_was_kept() -> None:
     with private_files() as files:
         run_in(files, "write('run.lock', mode='x')")
     (warning,) = warnings_of(files)
-    assert "discarded your code's changes to run.lock" in warning.text
+    assert "run.lock in a private layer, which emucoll has discarded" in warning.text
 
 
 def test_the_runs_of_a_check_leave_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
