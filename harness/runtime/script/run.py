@@ -114,17 +114,13 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
         require_file(until.file, spec.script, source)
     elif spec.until and until.function:
         require_function(until.function, spec.script, source)
-    numbers, began_at = _numbers_in(source, spec.script_args), time.time()
+    numbers = _numbers_in(source, spec.script_args)
     paths, mark = paths_in_use(source, spec.script_args), secrets.token_hex(4)
 
     def attempt(spec: Spec, ranks: dict[int, str]) -> Outcome:
         direct = direct_paths(files.root, mark)
         layer = Layer(files.new_layer_folder(), files.kept, direct)
         layer_spec = LayerSpec(layer.folder, files.kept, direct, mark)
-        job = _make_job(spec, began_at, layer_spec, locates_memory)
-        # A profile makes many runs, and only asks what they cost.
-        count = 1 if locates_memory or spec.nranks == 1 else 2
-        job = job._replace(hash_seeds=choose_hash_seeds(spec.seed, count))
         with ExitStack() as stack:
             stack.callback(files.finish, layer)
             # The runs of a check overlap, and inotify does not say who has opened a file.
@@ -134,6 +130,11 @@ def record(spec: Spec, progress: Progress, locates_memory: bool = False) -> Outc
             with explaining_errors(files.root):
                 namespace = stack.enter_context(confining(layer, files.confinement, opens))
                 protect_from_kept_changes(layer)
+            # Mounting updates the status of kept files, which must count as older than the job.
+            job = _make_job(spec, time.time(), layer_spec, locates_memory)
+            # A profile makes many runs, and only asks what they cost.
+            count = 1 if locates_memory or spec.nranks == 1 else 2
+            job = job._replace(hash_seeds=choose_hash_seeds(spec.seed, count))
             outcome = _attempt(spec, job, ranks, numbers, layer, namespace, progress)
             _report_inputs(layer)
             return outcome
