@@ -48,6 +48,8 @@ class FilesOfRun:
     """A sentence, if the layer has no room left."""
     read_only: str | None = None
     """A sentence, if the code has started a program that could not write in the working folder."""
+    not_shared: str | None = None
+    """Sentences, if each worker has had a layer of its own."""
 
 
 @dataclass(slots=True)

@@ -241,6 +241,24 @@ def test_a_program_must_be_the_same_on_all_hosts(
 
 
 @pytest.mark.full
+def test_hosts_change_no_files_and_a_missing_one_is_not_blamed(
+    emucoll: Commands, lab: Lab, tmp_path: Path
+) -> None:
+    (tmp_path / "mine.py").write_text(
+        "def main(store, rank, world_size):\n"
+        "    if rank == 0:\n"
+        "        open('address', 'w').close()\n"
+        "        store.set('written', '1')\n"
+        "    store.get('written')\n"
+        "    open('address').close()\n"
+    )
+    command = (*SMALL, "--program", "mine:main", *lab.flags, "--json")
+    ended = emucoll(*command, prefix=lab.enter(HEAD), cwd=tmp_path)
+    assert ended.exit_code == 4 and "cannot span hosts" in ended.error["cause"]
+    assert "WARNING files-not-shared" in ended.err and not (tmp_path / "address").exists()
+
+
+@pytest.mark.full
 def test_another_version(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
     shutil.copytree(CHECKOUT / "emucoll", tmp_path / "emucoll")
     with (tmp_path / "emucoll/__init__.py").open("a") as source:

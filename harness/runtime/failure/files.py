@@ -29,9 +29,11 @@ def error_of_layer(
     """Return the error of a run that is undecided, because its layer has refused a write or may
     have caused the `failure`.
     """
-    if not files.confinement.bypasses or (failure and failure.code == ErrorCode.INTERRUPTED):
-        return None  # the run has had no layer
     text = printed if failure is None else f"{failure.what}\n{failure.evidence}\n{printed}"
+    if failure is not None and files.not_shared and os.strerror(errno.ENOENT) in text:
+        return replace(failure, code=ErrorCode.UNDECIDED, cause=files.not_shared, next=None)
+    if not files.confinement.bypasses or (failure and failure.code == ErrorCode.INTERRUPTED):
+        return None  # the run has had no layer here
     if failure is not None and _NO_DESCRIPTOR in text:
         cause = "Many ranks share one process here, and with it the limit on open files."
         advice = "Close files after use, use fewer ranks, or raise `ulimit -n`."

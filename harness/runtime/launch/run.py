@@ -271,6 +271,8 @@ class _MultiHostRun:
         outcome = self._outcome = await tcp_run.run_ranks(
             distribution.placement, servers.facts.machine, site
         )
+        if self._resolved.workload.user_modules:
+            outcome.files.not_shared = _NOT_SHARED
         if isinstance(outcome.failure, Interruption):
             return
 
