@@ -165,14 +165,15 @@ class Job:
 
 
 def cases(hows: tuple[str, ...], commands: tuple[str, ...] = tuple(COMMANDS)) -> list[Any]:
-    """Return all combinations. CI runs each command once, in turn with each kind of code."""
+    """Return all combinations. CI runs each quick command once, in turn with each kind of code."""
     found = []
     for number, command in enumerate(commands):
         kinds = [kind for kind in KINDS if (command, kind) not in REFUSED]
         for kind in kinds:
             for how in hows:
                 is_chosen = (kind, how) == (kinds[number % len(kinds)], hows[number % len(hows)])
-                found.append(pytest.param(command, kind, how, marks=ci if is_chosen else full))
+                is_quick = is_chosen and command not in ("profile", "project")
+                found.append(pytest.param(command, kind, how, marks=ci if is_quick else full))
     return found
 
 

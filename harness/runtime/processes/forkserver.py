@@ -24,6 +24,7 @@ from typing import NamedTuple, NoReturn
 
 from emucoll import compiling
 from emucoll.harness.runtime.processes import hash_seeds, skip_cleanup
+from emucoll.harness.runtime.rpc.client import TOKEN_VARIABLE
 
 RUN_MODULES = {
     "worker": "emucoll.harness.runtime.tcp.worker",
@@ -83,9 +84,12 @@ def serve(control: socket.socket) -> NoReturn:
     if request.hash_seed is not None:
         command = [sys.executable, "-P", "-m", __spec__.name]
         environment = {**request.environment, hash_seeds.VARIABLE: str(request.hash_seed)}
-        os.execve(
-            command[0], [*command, request.module, request.endpoint, request.name], environment
-        )
+        # The environment with which a program starts stays visible in /proc, unlike a pipe.
+        reading, writing = os.pipe()
+        os.write(writing, environment.pop(TOKEN_VARIABLE).encode())
+        os.set_inheritable(reading, True)
+        arguments = request.module, request.endpoint, request.name, str(reading)
+        os.execve(command[0], [*command, *arguments], environment)
     _run_and_exit(request.module, request.endpoint, request.name)
 
 
@@ -268,7 +272,7 @@ def _send_line(run: socket.socket, line: str) -> None:
 
 def main() -> None:
     """Run the fork server in an interpreter of its own, given the descriptor of its control socket.
-    Or else run a process that has its own hash seed, given its module, endpoint and name.
+    Or else run a process that has its own hash seed, given its module, endpoint, name and token.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the controller handles Ctrl-C
     gc.disable()
@@ -278,7 +282,9 @@ def main() -> None:
         case [control]:
             signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # it then kills its children
             serve(socket.socket(fileno=int(control)))
-        case [module, endpoint, name]:
+        case [module, endpoint, name, token_pipe]:
+            with open(int(token_pipe)) as pipe:
+                os.environ[TOKEN_VARIABLE] = pipe.read()
             del os.environ[hash_seeds.VARIABLE]  # the ranks and their subprocesses must not see it
             _set_process_name(name)
             _run_and_exit(module, endpoint, name)

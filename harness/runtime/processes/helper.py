@@ -13,7 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any
 
@@ -50,13 +50,15 @@ def send_to_parent(value: object) -> None:
     sys.stdout.flush()
 
 
-def _spawn(module: str, arguments: Sequence[object], log: IO[bytes]) -> subprocess.Popen[bytes]:
+def _spawn(
+    module: str, arguments: Sequence[object], seed: Mapping[str, str], log: IO[bytes]
+) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         [sys.executable, "-P", "-m", module, *map(str, arguments)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=log,
-        env={**SAME_SEED, **os.environ},
+        env={**seed, **os.environ},
         process_group=0,  # so that Ctrl-C reaches only this process
     )
 
@@ -69,20 +71,22 @@ class Helper:
         module: str,
         *arguments: object,
         cleans_up: bool = False,
+        has_own_seed: bool = False,
         fork: "Callable[[IO[bytes]], ForkedProcess] | None" = None,
     ) -> None:
         """Start `python -m module arguments`, with pipes to its stdin and stdout, and its stderr in
         a temporary file. `cleans_up` says that it has something to do when its stdin is closed,
-        also after an exception. `fork` starts the same in another way, given that file. Raises
-        HarnessError.
+        also after an exception. `fork` starts the same in another way, given that file. With
+        `has_own_seed`, Python chooses its hash seed. Raises HarnessError.
         """
         self._module, self._cleans_up = module, cleans_up
+        seed = {} if has_own_seed else SAME_SEED
         self._buffer = b""
         with contextlib.ExitStack() as stack:
             self._log = stack.enter_context(tempfile.TemporaryFile())
             try:
                 with defer_signals():  # or a signal could leave the new process behind
-                    self._process = (fork or partial(_spawn, module, arguments))(self._log)
+                    self._process = (fork or partial(_spawn, module, arguments, seed))(self._log)
                     assert self._process.stdin is not None and self._process.stdout is not None
                     self._stdin, self._stdout = self._process.stdin, self._process.stdout
                     stack.callback(self._kill_and_close)

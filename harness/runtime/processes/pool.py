@@ -56,9 +56,12 @@ class Limits(NamedTuple):
 class ProcessPool(ExitStack):
     """Processes that start when there is work for them, and end with the `with` block."""
 
-    def __init__(self, processes: int | None = None) -> None:
-        """Use at most `processes` processes; by default one for each available core."""
+    def __init__(self, processes: int | None = None, has_own_seeds: bool = False) -> None:
+        """Use at most `processes` processes; by default one for each available core. With
+        `has_own_seeds`, they differ in the seed of `hash()`.
+        """
         super().__init__()
+        self._has_own_seeds = has_own_seeds
         self.max_processes = len(os.sched_getaffinity(0)) if processes is None else processes
         self._children: list[GuardedChild] = []
         self._child_by_key: dict[Hashable, GuardedChild] = {}
@@ -86,7 +89,9 @@ class ProcessPool(ExitStack):
         OverLimit, and HarnessError if a process is lost. Any exception, also one from `on_result`,
         kills all processes.
         """
-        start = partial(_start_helper, f"{function.__module__}:{function.__name__}")
+        start = partial(
+            _start_helper, f"{function.__module__}:{function.__name__}", self._has_own_seeds
+        )
         while len(self._children) < min(self.max_processes, len(requests)):
             self._children.append(self.enter_context(GuardedChild(start)))
         idle, has_changed, is_cancelled = list(self._children), Condition(), False
@@ -135,9 +140,11 @@ class ProcessPool(ExitStack):
                 raise
 
 
-def _start_helper(function_path: str) -> Helper:
+def _start_helper(function_path: str, has_own_seed: bool) -> Helper:
     """Start a process that runs `_serve`, and ends when the pool is closed."""
     arguments = function_path, os.getcwd(), *own_search_path()
+    if has_own_seed:
+        return Helper(__name__, *arguments, has_own_seed=True)
     fork = partial(ForkedProcess, partial(_serve, *arguments)) if can_fork() else None
     return Helper(__name__, *arguments, fork=fork)
 

@@ -43,7 +43,7 @@ from emucoll.harness.spec.faults import Outage
 from emucoll.harness.spec.options.run import complete_spec
 from emucoll.harness.spec.program import ProgramWorkload
 from emucoll.harness.spec.run import Spec
-from emucoll.loading import look_in_working_folder, own_search_path
+from emucoll.loading import find_program, look_in_working_folder, own_search_path
 from emucoll.programs.modules import root_of
 from emucoll.programs.usage import Usage
 from emucoll.source_files import loaded_files
@@ -70,9 +70,10 @@ def search(spec: SearchSpec, progress: Progress) -> tuple[FuzzResult, int]:
     check_search(spec)
     known = KnownViolations(spec.accept, spec.compare)
     look_in_working_folder()
+    find_program(spec.program)  # this says at once if native code cannot be confined
     # Two processes have different seeds for their hashes, which shows a program that depends on it.
     processes = max(2, len(os.sched_getaffinity(0)))
-    with ProcessPool(processes) as pool:
+    with ProcessPool(processes, has_own_seeds=True) as pool:
         return _Search(spec, _job_without_faults(spec), pool, progress).run(known)
 
 

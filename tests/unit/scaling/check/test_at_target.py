@@ -128,7 +128,9 @@ def test_what_the_base_does_too_fails_nothing(name: str) -> None:
 
 @pytest.mark.ci
 def test_difference_shows_what_a_stack_took_in_the_base() -> None:
-    svg = difference_svg(*(profile_of(name, max_size=LARGE) for name in (HEALTHY, "hidden_loop")))
+    """The target runs, so that the graph does not depend on a fit to measured times."""
+    programs = HEALTHY, "tests.planted.causes:hidden_loop"
+    svg = difference_svg(*(profile_with_target(20_480, program=name)[0] for name in programs))
     assert svg is not None
     tooltips = [line for line in svg.splitlines() if "<title>compute:" in line]
     assert tooltips and all("0 s in the base" in tooltip for tooltip in tooltips)
