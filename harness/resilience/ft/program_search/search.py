@@ -272,7 +272,7 @@ class _Search:
         was_cut_short = time.monotonic() > self._began_s + self._spec.budget_s
         self._progress.step("searching", 1.0, "replaying what was found", time_left_s=None)
         violations, warnings = [], []
-        with ProcessPool(1) as new_process:
+        with ProcessPool(1, has_own_seeds=True) as new_process:
             for same_kind in sorted(self._violations.values(), key=len, reverse=True):
                 if (violation := self._confirm(same_kind, new_process)) is not None:
                     violations.append(violation)
