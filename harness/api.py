@@ -162,10 +162,11 @@ def _may_run_users_code(starts_loop: bool) -> Callable[[Callable[_P, _T]], Calla
 
 
 def _choose_protection(name: str, arguments: dict[str, Any]) -> file_protection.Protection:
-    given = [arguments["spec"]] if name == "run" else arguments.get("specs", ())
+    is_run = name == "run"
+    has_no_workers = name in ("specs", "fuzz") or (is_run and arguments["spec"].world == "virtual")
     return file_protection.Protection(
-        keeps_changes=name == "run" and not arguments["spec"].private_files,
-        uses_hosts=any(run.launch for run in given) or "launcher" in arguments.get("options", ()),
+        keeps_changes=is_run and not arguments["spec"].private_files,
+        avoids_user_namespace=not has_no_workers,
     )
 
 

@@ -240,7 +240,8 @@ def _run_and_exit(
 
     Guard.last_resort = fail_at_once
     if (protection := file_protection.protection) is not None:
-        protection.uses_hosts = bool(values.get("launcher") or values.get("hosts"))
+        uses_hosts = bool(values.get("launcher") or values.get("hosts"))
+        protection.avoids_user_namespace = uses_hosts or function.__name__ in ("check", "compare")
     try:
         with closing(invocation), compiling.notifying(invocation.note_compiling):
             output = function(invocation, **values)

@@ -235,6 +235,7 @@ def test_the_python_api_changes_nothing_and_leaves_its_caller_free(
         threading.Thread(target=threading.Event().wait, daemon=True).start()
         result = {call}
         assert "AssertionError" not in repr(result) and "mine" not in sys.modules
+        assert "{call[:3]}" != "run" or result.ok, result.error
         open("../by-the-caller", "w").close()
     """
     Job(tmp_path, how).python(code)

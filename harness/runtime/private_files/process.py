@@ -47,7 +47,7 @@ from emucoll.harness.runtime.processes.file_protection import SHARED_LAYER_VARIA
 from emucoll.loading import named_modules
 
 _HAS_THREADS = "this process has threads, which keep it from entering a user namespace"
-_USES_HOSTS = "a launcher may not work in a user namespace"
+_STARTS_PROGRAMS = "this process starts programs that do not work in a user namespace"
 
 
 class SharedLayer(NamedTuple):
@@ -261,7 +261,7 @@ def files_of_process() -> ProcessFiles | None:
     else:
         atexit.register(_close_in, os.getpid(), files)
         workspace = files.workspace
-        workspace.confine(paths_in_modules(), _obstacle_to_namespace(protection.uses_hosts))
+        workspace.confine(paths_in_modules(), _obstacle_to_namespace(protection))
         workspace.include_other_processes()
         if workspace.confinement.writable:  # Landlock can allow only the folders that exist
             caches = tuple(filter(os.path.isdir, workspace.confinement.caches))
@@ -280,10 +280,10 @@ def _close_in(pid: int, files: ProcessFiles) -> None:
         files.close()
 
 
-def _obstacle_to_namespace(uses_hosts: bool) -> str | None:
+def _obstacle_to_namespace(protection: file_protection.Protection) -> str | None:
     if not can_gain_right_to_mount():
         return _HAS_THREADS
-    return _USES_HOSTS if uses_hosts and os.geteuid() != 0 else None
+    return _STARTS_PROGRAMS if protection.avoids_user_namespace and os.geteuid() != 0 else None
 
 
 def paths_in_modules() -> list[str]:

@@ -21,8 +21,10 @@ class Protection:
 
     keeps_changes: bool = False
     """See `Workspace`."""
-    uses_hosts: bool = False
-    """Whether the command starts a launcher, such as ssh, which fails in a user namespace."""
+    avoids_user_namespace: bool = False
+    """Whether the process starts programs that would fail in one. A launcher such as ssh distrusts
+    its files there, and a fork server may not open this process's descriptors.
+    """
 
 
 protection: Protection | None = None
