@@ -219,7 +219,7 @@ class UsersModules:
         """Learn what a copy needs, and what it replaces in libraries. Raises what it raises."""
         _install()
         # `isinstance` would load a lazy object.
-        owners: list[Any] = [each for each in [*sys.modules.values()] if type(each) is ModuleType]
+        owners: list[Any] = [mod for mod in [*sys.modules.values()] if type(mod) is ModuleType]
         for name in self.specs:
             owners += [v for v in vars(sys.modules[name]).values() if issubclass(type(v), type)]
         contents = [(owner, dict(vars(owner))) for owner in owners]

@@ -269,7 +269,7 @@ class _Source:
         return True
 
     def _names_a_setting(self, node: ast.AST) -> bool:
-        """Return whether the environment is asked for one variable that all ranks have alike."""
+        """Return whether the environment is asked for one variable that is equal in all ranks."""
         user = self._parents[node]
         if isinstance(user, ast.Attribute):
             user = self._parents[user]

@@ -60,8 +60,8 @@ class Workspace:
     """Gives each run of a command a layer over the same files."""
 
     def __init__(self, keeps: bool = False) -> None:
-        """With `keeps`, the runs start from what earlier commands have kept, and the changes of the
-        last one are added to that. Otherwise they start from the real files, and leave nothing.
+        """Runs start from the real files and leave nothing, unless `keeps` is set. They then also
+        see what earlier commands have kept, and the last run's changes are added to that.
         """
         self.keeps = keeps and not os.environ.get(DISCARD_VARIABLE)
         self.changes: FileChanges | None = None

@@ -106,7 +106,7 @@ def _judge_failure(found: Findings, run: Run, works_together: bool) -> None:
 def _judge_counts(found: Findings, simulated: RunResult, run: Run, together: Run) -> None:
     """Find a count that all runs in one process have, and no run of separate processes."""
     expected, seen = _counts(simulated), _counts(found.result("candidate", run, _SEPARATE))
-    differing = [count for count in seen | expected if not _is_alike(count, expected, seen)]
+    differing = [count for count in seen | expected if not _is_same(count, expected, seen)]
 
     # What changes with the timing or with the order of a set does so in one process, too.
     for seed in range(1, _RUNS_TOGETHER + 1):
@@ -114,7 +114,7 @@ def _judge_counts(found: Findings, simulated: RunResult, run: Run, together: Run
             varied = together.with_options("--start-skew", _SKEW, "--seed", str(seed))
             if (result := found.result("candidate", varied, _TOGETHER)).ok:
                 differing = [
-                    each for each in differing if _is_alike(each, expected, _counts(result))
+                    each for each in differing if _is_same(each, expected, _counts(result))
                 ]
 
     # The repeats keep their hash seeds, so only chance can bring them back to the simulation.
@@ -122,7 +122,7 @@ def _judge_counts(found: Findings, simulated: RunResult, run: Run, together: Run
     for result in repeats:
         if result.ok:
             differing = [
-                each for each in differing if not _is_alike(each, expected, _counts(result))
+                each for each in differing if not _is_same(each, expected, _counts(result))
             ]
     if not differing:
         return
@@ -151,7 +151,7 @@ def _counts(result: RunResult) -> Counter[Count]:
     return counts
 
 
-def _is_alike(count: Count, one: Counter[Count], other: Counter[Count]) -> bool:
+def _is_same(count: Count, one: Counter[Count], other: Counter[Count]) -> bool:
     fewer, more = sorted((one[count], other[count]))
     if count.unit == "bytes":  # addresses, ports and names differ in length
         return more <= BEYOND_TIMING * fewer
