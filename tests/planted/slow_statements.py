@@ -1,15 +1,14 @@
-"""Code whose ranks together compute for far too long to simulate. `work` takes as much CPU time on
-any machine. A comment with the code's name marks the line to blame.
+"""Code that computes for a known time, since `work` takes as much CPU time on any machine. A
+comment with the code's name marks the line to blame.
 """
 
-from pathlib import Path
 from time import process_time
 from typing import Any
 
 from emucoll.collectives import Comm
 from emucoll.formation.tcpstore import TcpStoreRing
 
-TARGET, POD = 2048, 64
+TARGET, POD = 16, 4
 
 
 def work(n: int, seconds: float) -> int:
@@ -27,7 +26,7 @@ def barrier(store: Any, n: int) -> None:
 
 
 def all_at_once(store: Any, rank: int, n: int) -> None:
-    checked = work(n, 1.0)  # all_at_once
+    checked = work(n, 0.2)  # all_at_once
     assert checked == n
     barrier(store, n)
 
@@ -35,49 +34,18 @@ def all_at_once(store: Any, rank: int, n: int) -> None:
 def in_a_chain(store: Any, rank: int, n: int) -> None:
     if rank:
         store.wait([f"turn/{rank}"])
-    work(n, 0.02)  # in_a_chain
+    work(n, 0.1)  # in_a_chain
     store.set(f"turn/{rank + 1}", "1")
 
 
 def last_is_slower(store: Any, rank: int, n: int) -> None:
-    work(n, 3.0 if rank == n - 1 else 0.05)  # last_is_slower
+    work(n, 1.0 if rank == n - 1 else 0.05)  # last_is_slower
     barrier(store, n)
-
-
-def publishes_result(store: Any, rank: int, n: int) -> None:
-    result = 0
-    for _ in range(1):
-        result += work(n, 0.002)
-    store.set(f"result/{rank}", str(result))
-
-
-def writes_files(store: Any, rank: int, n: int) -> None:
-    for name in ("a",):
-        Path(f"{name}-{n}-{rank % 2}").write_text(str(work(n, 0.002)))
-    barrier(store, n)
-
-
-def raises_at_target(store: Any, rank: int, n: int) -> None:
-    assert work(n, 3.0) < TARGET  # raises_at_target
-    barrier(store, n)
-
-
-def fails_after_skipping(store: Any, rank: int, n: int) -> None:
-    work(n, 0.002)
-    barrier(store, n)
-    if rank == TARGET - 7:
-        raise ValueError("a real failure")  # fails_after_skipping
-
-
-def needs_result_only_at_target(store: Any, rank: int, n: int) -> None:
-    size = work(n, 0.002)
-    if n >= TARGET:
-        store.set(f"size/{rank}", str(size))
 
 
 class Validates(TcpStoreRing):
     async def form(self, rank: Any, job: Any) -> Any:
-        assert work(job.nranks, 1.0)  # Validates
+        assert work(job.nranks, 0.2)  # Validates
         return await super().form(rank, job)
 
 
@@ -92,7 +60,7 @@ async def pods_in_a_chain(comm: Comm) -> None:
         await comm.recv(member)
     if leader:
         await comm.recv(leader - POD)
-        work(comm.nranks, 1.0)  # pods_in_a_chain
+        work(comm.nranks, 0.5)  # pods_in_a_chain
     if leader + POD < comm.nranks:
         await comm.sendrecv(leader + POD, comm.have)
     for peer in (*members, *([leader - POD] if leader else [])):

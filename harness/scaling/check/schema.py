@@ -47,8 +47,6 @@ RULES: dict[Rule, str] = {
     "nothing-compared": "A check is inconclusive if nothing could be compared with the base.",
     "unfinished-target": "A check is inconclusive unless the candidate finishes the target. "
     "Without --target, a script or a library is excused if its base cannot finish it either.",
-    "skipped-code": "A run in which ranks have skipped slow statements can fail a check, but does "
-    "not count as finished for a pass.",
     "less-checked": "A check is inconclusive if the candidate lacks a run or a gate that the base "
     "has, or if a part of the change could not be compared.",
     "differs-in-processes": "A check is inconclusive if separate processes make other calls than "
@@ -64,7 +62,6 @@ GATE_BY_RULE: dict[Rule, str] = {
     "unfinished-run": "emucoll can finish every run",
     "nothing-compared": "something is compared with the base",
     "unfinished-target": "the candidate finishes the target",
-    "skipped-code": "every rank of the target executes all of its code",
     "less-checked": "the candidate has the runs and gates of the base",
     "differs-in-processes": "real processes do what simulated ranks do",
     "differs-when-large": "the change has the same effect in large jobs",

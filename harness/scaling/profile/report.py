@@ -17,7 +17,6 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.verdict import (
     describe_advice,
     describe_job_failures,
-    describe_skipping,
     describe_unseen,
     describe_widest_bar,
 )
@@ -60,7 +59,6 @@ def build_report(result: ProfileResult, command: str = "emucoll profile …") ->
             *describe_advice(result),
             *describe_widest_bar(result),
             *profiler.describe_runs(),
-            *describe_skipping(result),
             *describe_unseen(result, profiler.target_command()),
         ],
         setup=_describe_setup(result, spec),

@@ -59,7 +59,7 @@ class SizeRun(msgspec.Struct, frozen=True, kw_only=True):
     """The CPU time that the run has taken on this machine."""
     peak_rss_bytes: int | None = None
     skipped: list[str] = []
-    """The statements that were too slow for all ranks to execute, as `file:line`."""
+    """Only in results of 0.9.0 and earlier: the statements that most ranks have left out."""
     timed_ranks: list[int] = []
     """The ranks that have executed them. The others were charged their time."""
     counts: dict[str, int] = {}
@@ -78,9 +78,9 @@ class SizeRun(msgspec.Struct, frozen=True, kw_only=True):
     """What your program or formation has left in the store."""
 
     @property
-    def is_complete(self) -> bool:
-        """Whether every rank has executed all of its code. A pass rests only on such runs."""
-        return self.outcome == "finished" and not self.skipped
+    def is_finished(self) -> bool:
+        """Whether all ranks have returned."""
+        return self.outcome == "finished"
 
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True):

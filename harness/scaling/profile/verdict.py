@@ -158,8 +158,8 @@ def describe_unfinished(run: SizeRun) -> str:
     subject = f"The run of {run.n:,} ranks"
     if run.outcome == "not-tried":
         return f"emucoll did not run {run.n:,} ranks. {run.reason or ''}".rstrip()
-    if run.outcome == "finished":
-        return f"The whole code was too slow for --budget. {describe_skipped(run)}"
+    if run.skipped:
+        return _describe_skipped(run)
     if run.outcome == "failed":
         where = "" if run.location is None else f" at {run.location}"
         return f"{subject} failed{where}. {run.reason}"
@@ -178,13 +178,6 @@ def largest_finished(result: ProfileResult) -> int:
     return max(*result.spec.n, *result.simulated_sizes, *others, 0)
 
 
-def largest_complete(result: ProfileResult) -> int:
-    """Return the largest size at which every rank has executed all of its code."""
-    assert result.spec is not None
-    skipping = {run.n for run in (*result.other_runs, result.target_run) if run and run.skipped}
-    return max({*result.spec.n, *(set(result.simulated_sizes) - skipping)})
-
-
 def describe_timed_jobs(result: ProfileResult) -> list[str]:
     """Return a sentence that explains why the findings name a size that has not finished."""
     sizes = [finding.largest_size or 0 for finding in result.findings if finding.kind == "measured"]
@@ -194,23 +187,10 @@ def describe_timed_jobs(result: ProfileResult) -> list[str]:
     return [f"It also timed your code on a few ranks of larger jobs, up to {max(sizes):,} ranks."]
 
 
-def describe_skipping(result: ProfileResult) -> list[Statement]:
-    """Say which statements most ranks of the largest such run have skipped."""
-    runs = [run for run in (*result.other_runs, result.target_run) if run and run.skipped]
-    largest = max(runs, key=lambda run: run.n, default=None)
-    if largest is None or largest.n < largest_complete(result):
-        return []
-    return [Statement("skipped", describe_skipped(largest))]
-
-
-def describe_skipped(run: SizeRun) -> str:
-    """Return what a run with skipped statements has shown."""
-    return (
-        f"With {run.n:,} ranks, only {pluralize(len(run.timed_ranks), 'rank')} executed "
-        f"{join_words(run.skipped)}, and the others that reached it were charged that time. No "
-        "message depends on this code. A cost or a failure that only another rank has there was "
-        "not seen."
-    )
+def _describe_skipped(run: SizeRun) -> str:
+    """Return what a stored run of 0.9.0 or earlier has left out."""
+    ranks = pluralize(len(run.timed_ranks), "rank")
+    return f"With {run.n:,} ranks, only {ranks} executed {join_words(run.skipped)}."
 
 
 def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:
@@ -226,6 +206,7 @@ def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:
         if target_run.remedy is None:
             statements.append(Statement("", command, is_command=True))
     texts = [describe_unfinished(run) for run in result.other_runs if run.outcome != "finished"]
+    texts += [_describe_skipped(target_run)] if target_run and target_run.skipped else []
     texts += [warning.text for warning in result.warnings if warning.code == TIMED_IN_SMALL_JOBS]
     statements += [Statement("", text) for text in (*texts, *result.unseen_branches)]
     return [statements[0]._replace(label="limits"), *statements[1:]] if statements else []

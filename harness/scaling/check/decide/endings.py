@@ -74,7 +74,7 @@ def is_change_to_blame(run: SizeRun, base: SizeRun, changed_lines: Collection[st
         return base.outcome != "failed" or (run.location in changed_lines and len(reasons) > 1)
     # Work that the small sizes have predicted is judged by the other gates. It may be harmless,
     # such as a millisecond in each rank, which emucoll has to spend for one rank after another.
-    if run.outcome != "too-slow" or run.is_expected or not base.is_complete:
+    if run.outcome != "too-slow" or run.is_expected or not base.is_finished:
         return False
     return (
         (run.cpu_s or 0) > _MORE_WORK * (base.cpu_s or math.inf)

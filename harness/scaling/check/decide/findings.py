@@ -43,7 +43,7 @@ class Findings:
     target_command: str | None = None
     profiles: "list[Profiles]" = field(default_factory=list)
     profiled: list[Spec] = field(default_factory=list)
-    """The largest runs of the candidate's profiles in which no rank has skipped code."""
+    """The largest runs of the candidate's profiles that have finished."""
     unavailable_series: set[str] = field(default_factory=set)
     has_refused_size: bool = False
     """True if the base has failed at one of the small uneven sizes."""
@@ -88,7 +88,7 @@ class Findings:
     @property
     def has_finished_target(self) -> bool:
         """True if the candidate has finished all its runs of the target."""
-        return self.target_run is not None and self.target_run.outcome == "finished"
+        return self.target_run is not None and self.target_run.is_finished
 
     def profile_options(self, record: RunRecord) -> tuple[str, ...]:
         """Return the options that profile the code of a small run, if it has lines of its own."""
@@ -148,5 +148,5 @@ class Findings:
             self.is_base_too_slow |= base_run.outcome in ("too-slow", "not-tried")
         # A run that only the base has finished says most.
         is_worse = run.outcome != "finished" and base_run.outcome == "finished"
-        if self.target_run is None or self.target_run.is_complete or is_worse:
+        if self.target_run is None or self.target_run.is_finished or is_worse:
             self.target_run, self.base_target_run, self.target_command = run, base_run, command

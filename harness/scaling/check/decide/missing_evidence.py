@@ -18,9 +18,7 @@ def judge_missing_evidence(found: Findings) -> list[GateResult]:
     gaps = [*found.gaps, *_gaps_in_runs(found)]
     # These causes also explain why the target is missing.
     if not any(rule in ("unfinished-run", "nothing-compared") for rule, _ in gaps):
-        has_skipped = found.target_run is not None and found.target_run.skipped
-        rule = "skipped-code" if has_skipped and found.has_finished_target else "unfinished-target"
-        gaps += ((rule, reason) for reason in _missing_target(found))
+        gaps += (("unfinished-target", reason) for reason in _missing_target(found))
     gates = []
     for rule in GATE_BY_RULE:
         if reasons := dict.fromkeys(reason for other, reason in gaps if other == rule):
@@ -74,9 +72,9 @@ def _gaps_in_runs(found: Findings) -> Iterator[tuple[Rule, str]]:
 def _missing_target(found: Findings) -> Iterator[str]:
     run = found.target_run or SizeRun(n=found.spec.target, outcome="not-tried")
     base_run = found.base_target_run
-    if run.is_complete:
+    if run.is_finished:
         return
-    if base_run is not None and base_run.is_complete:
+    if base_run is not None and base_run.is_finished:
         yield f"The base has finished {run.n:,} ranks. {describe_unfinished(run)}"
     elif found.spec.demands_target:
         yield describe_unfinished(run)

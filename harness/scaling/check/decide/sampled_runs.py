@@ -1,7 +1,7 @@
 """Judges the large runs of the user's program or algorithms.
 
-They are made by `emucoll profile`, which samples their computation, skips what is too slow for all
-ranks, and stops a run that cannot finish. It projects only such a run.
+They are made by `emucoll profile`, which samples their computation, and stops a run that cannot
+finish. It projects only such a run.
 """
 
 import shlex
@@ -37,9 +37,8 @@ from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
 from emucoll.harness.scaling.profile.verdict import (
     describe_job_failure,
-    describe_skipping,
     describe_unfinished,
-    largest_complete,
+    largest_finished,
 )
 
 
@@ -91,8 +90,7 @@ def judge_size(
     _note(found, record, profiles, nranks)
 
     runs = filter(None, [profiles.candidate.target_run, *profiles.candidate.other_runs])
-    # A plain run could take hours to reach a failure that only skipping has brought within reach.
-    crashed_sizes = {run.n for run in runs if run.outcome == "failed" and not run.skipped}
+    crashed_sizes = {run.n for run in runs if run.outcome == "failed"}
     for index, result in enumerate(results):
         repeat = shlex.join(["emucoll", *profile_arguments(options, spec, profiles.target, True)])
         if result.metric == FAILURES and result.nranks in crashed_sizes:
@@ -136,9 +134,8 @@ def _counted_runs(profile: ProfileResult) -> dict[int, SizeRun]:
 
 
 def _note_complete_size(found: Findings, record: RunRecord, candidate: ProfileResult) -> None:
-    """Record the size for which a pass can hold, and what larger runs have skipped."""
-    found.profiled.append(replace(record.run.spec, nranks=largest_complete(candidate)))
-    found.limits += (statement.text for statement in describe_skipping(candidate))
+    """Record the size for which a pass can hold."""
+    found.profiled.append(replace(record.run.spec, nranks=largest_finished(candidate)))
 
 
 def _note_run_without_base(

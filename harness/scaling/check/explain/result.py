@@ -104,7 +104,7 @@ def failed_build(failure: BuildFailed) -> GateResult:
 def _summarize(found: Findings) -> Evidence:
     """Return what the candidate's runs have shown."""
     finished, run = found.finished_runs(), found.target_run
-    if run is not None and not run.is_complete:
+    if run is not None and not run.is_finished:
         finished = [spec for spec in finished if spec.nranks < run.n]  # only a part has got there
     verified = [
         sentence

@@ -67,11 +67,6 @@ _MISSING_EVIDENCE = {
         "If the run lacked time, give it a larger --budget. If it lacked memory, use a larger "
         "machine. To accept a pass for a smaller job, use --max-np.",
     ),
-    GATE_BY_RULE["skipped-code"]: _Missing(
-        "No gate failed at the target, but most of its ranks skipped slow code.",
-        ErrorCode.UNDECIDED,
-        "Give a larger --budget, or accept a pass for a smaller job with --max-np.",
-    ),
     GATE_BY_RULE["less-checked"]: _Missing(
         "emucoll can check less of the candidate than of the base.",
         ErrorCode.UNDECIDED,
@@ -187,7 +182,7 @@ def _label(result: CheckResult) -> str:
         return "PASSED"
     if evidence.shortcut == "job-unchanged":
         return "PASSED"
-    has_finished = result.target_run is not None and result.target_run.is_complete
+    has_finished = result.target_run is not None and result.target_run.is_finished
     return "PASSED" if has_finished else f"PASSED up to {pluralize(evidence.largest_n, 'rank')}"
 
 
@@ -257,8 +252,6 @@ def _describe_outcome(result: CheckResult) -> str:
     if evidence is not None and evidence.largest_n:
         largest = pluralize(evidence.largest_n, "rank")
         ran = f"The candidate ran with up to {largest}."
-        if result.target_run is not None and result.target_run.skipped:
-            ran = f"Every rank executed all of its code only with up to {largest}."
         if evidence.shortcut == "job-unchanged":
             return f"Nothing that the job runs has changed. The candidate ran once, with {largest}."
         if was_interrupted(result):  # the progress may have shown larger runs

@@ -189,7 +189,7 @@ def _describe_runs(result: ProfileResult, evidence: _Evidence) -> None:
     result.simulated_sizes = sorted({*(run.n for run in finished), *others})
     result.kind = result.kind or "simulated"
     if spec.chooses_sizes:
-        complete = [run.n for run in finished if not run.skipping_ranks and run.n < spec.target]
+        complete = [run.n for run in finished if run.n < spec.target]
         result.spec = msgspec.structs.replace(spec, n=tuple(complete or [small.runs[0].n]))
     if evidence.has_finished_target:
         result.critical_path = finished[-1].path

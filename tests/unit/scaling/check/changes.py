@@ -77,10 +77,6 @@ _IN_ORDER = """\
         assert store.check(["a/1"])
 PEER = 1
 """
-_SLOW_ASSERTION = """\
-    total = sum(peer * peer % 7 for peer in range(8 * world_size))
-    assert total >= 0
-"""
 _WAITS_FOR_ROOT = """\
     if rank == 0:
         store.set("root", "up")
@@ -212,9 +208,6 @@ CHANGES = {
     "program-both-too-slow": _appended(_adds(200), _adds(200) + "    pass\n", _SHORT_BUDGET),
     "program-edge-of-budget": _appended(
         _adds(2), _adds(2) + "    pass\n", "--program mine:main --budget 15s"
-    ),
-    "program-skipped-code": _edited(
-        _SLOW_ASSERTION, ">= 0", "> -1", "--program mine:main --target 16384 --budget 30s"
     ),
     "program-late-root": _edited(_WAITS_FOR_ROOT, "seconds=300", "seconds=10", _QUICK),
     "program-class-attribute": _appended(

@@ -40,7 +40,6 @@ CASES = {
     "program-hangs-over-sockets": ("inconclusive", "less-checked"),
     "program-both-too-slow": ("inconclusive", "no-projection"),
     "program-edge-of-budget": ("inconclusive", "unfinished-target"),
-    "program-skipped-code": ("inconclusive", "skipped-code"),
     "program-late-root": ("pass", "bound"),
     "program-class-attribute": ("pass", "bound"),
     "program-exposed-computation": ("fail", "bound"),
@@ -179,13 +178,6 @@ def test_processes_that_finish_at_the_second_try_were_slow_or_have_a_race(
     ]
     found = decide(evidence)
     assert not found.has_failed and [rule for rule, _ in found.gaps] == gaps
-
-
-def test_a_run_with_skipped_statements_does_not_extend_a_pass() -> None:
-    evidence = recorded.load("program-skipped-code")
-    found = decide(evidence)
-    assert found.target_run.outcome == "finished" and found.target_run.skipped
-    assert max(spec.nranks for spec in found.finished_runs()) < evidence.spec.target
 
 
 def test_a_computation_that_a_new_sleep_puts_on_the_critical_path_is_not_blamed() -> None:

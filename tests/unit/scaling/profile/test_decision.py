@@ -147,7 +147,7 @@ def test_many_pollers_leave_the_total_open() -> None:
 def test_a_line_that_has_stopped_a_run_leaves_the_total_open() -> None:
     endless = BusiestRank((COMPUTES,), 0, 30.0, True, 30.0)
     stopped = Observation(
-        n=12_288, ending="stopped", busy=(COMPUTES,), busiest_ranks=[endless], last_attempt_s=31.0
+        n=12_288, ending="stopped", busy=(COMPUTES,), busiest_ranks=[endless], running_s=31.0
     )
     decided = decide([*waiting(lambda n: n / 1000), stopped], TARGET, surprise=stopped)
     [culprit] = [impact for impact in decided.impacts if impact.has_stopped_run]

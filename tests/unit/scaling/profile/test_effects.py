@@ -1,4 +1,4 @@
-"""A statement may be skipped only if emucoll can prove that it does nothing but compute."""
+"""The proof that some statements do nothing but compute."""
 
 import ast
 from types import SimpleNamespace

@@ -32,7 +32,7 @@ def climb(monkeypatch: pytest.MonkeyPatch) -> Climb:
                 ending="finished" if cpu_s < max_cpu_s else "stopped",
                 work=cpu_s / EVENT_S,
                 cpu_s=cpu_s,
-                last_attempt_s=cpu_s,
+                running_s=cpu_s,
                 grown_bytes=int(size_bytes(n)),
                 **fields,
             )

@@ -139,7 +139,7 @@ def test_the_timings_go_up_to_the_target_until_one_is_stopped(
             busiest_ranks=[computed],
             work=ranks,
             cpu_s=cpu_s,
-            last_attempt_s=cpu_s,
+            running_s=cpu_s,
         )
 
     monkeypatch.setattr(ladder, "observe_sampled", lambda spec, n, *_, **__: observe(spec, n))

@@ -247,7 +247,7 @@ def _find_culprit(run: Observation, timings: Sequence[Observation]) -> CauseTime
     if any(timing.n >= run.n and timing.computation_at(line) for timing in timings):
         return None
     computed = run.computation_at(line)
-    if computed is not None and 2 * run.executed_s > run.last_attempt_s:
+    if computed is not None and 2 * run.executed_s > run.running_s:
         return _as_cause(computed)
     here = (time for time in run.causes if time.cause.site.line == line)
     unsampled = _as_cause(BusiestRank(run.busy, rank=0, seconds=0.0, is_alone=False))

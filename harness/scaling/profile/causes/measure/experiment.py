@@ -42,14 +42,12 @@ def run_without(
     its own.
     """
     cause = next((time.cause for time in times if _can_remove(time)), None)
-    quick = [run for run in runs if run.kind == "sampled" and run.last_attempt_s < _MAX_RUN_S]
+    quick = [run for run in runs if run.kind == "sampled" and run.running_s < _MAX_RUN_S]
     if cause is None or not quick:
         return None
     whole = quick[-1]
     if whole.seconds_of(cause) < _MIN_SHARE * whole.reached_s:
         return None
-    max_cpu_s = 2 * START_S + _SLOWDOWN * whole.last_attempt_s
-    without = observe_sampled(
-        spec, whole.n, max_cpu_s, lambda *_: None, skipping=whole.skipping, without=cause.site
-    )
+    max_cpu_s = 2 * START_S + _SLOWDOWN * whole.running_s
+    without = observe_sampled(spec, whole.n, max_cpu_s, lambda *_: None, without=cause.site)
     return Removal(cause, whole, without) if without.is_finished else None

@@ -7,14 +7,11 @@ before its time is used up.
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from msgspec.structs import replace
-
 from emucoll.collectives.dry_run import MAX_MESSAGES
 from emucoll.guard import MAX_CPU_S, memory_limit_bytes
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.profile.causes.measure.observation import (
     Observation,
-    Skipping,
     Status,
     agree_on_lines,
 )
@@ -180,9 +177,6 @@ class Ladder:
 
     def _run(self, n: int, max_cpu_s: float) -> Observation:
         need, is_target = self.need(n), n == self._spec.target and self._spec.runs_target
-        skipping = replace(self.finished()[-1].skipping, slow_ranks=[])
-        if is_target and need.simulating_s + need.computing_s < max_cpu_s / _ERROR_FACTOR:
-            skipping = Skipping(affordable_s=_ERROR_FACTOR * need.computing_s)
 
         def report(cpu_s: float, status: Status) -> None:
             stage = ": ".join(filter(None, [f"simulating {n:,} ranks", status.places]))
@@ -192,7 +186,7 @@ class Ladder:
                 share = (self._steps_s - self._left_s + cpu_s) / self._steps_s
                 self._report(stage, (0.2 if self._spec.runs_target else 1) * min(1.0, share))
 
-        run = observe_sampled(self._spec, n, max_cpu_s, report, skipping=skipping)
+        run = observe_sampled(self._spec, n, max_cpu_s, report)
         self._tried.add(n)
         if n not in self._runs or run.is_finished or (is_target and len(self._runs) > 1):
             self._runs[n] = run
@@ -201,13 +195,12 @@ class Ladder:
 
     def run_large_uneven_size(self) -> None:
         """Run that size if a larger one has finished, and if it is quick."""
-        n, largest = LARGE_UNEVEN_SIZE, self.finished()[-1]
+        n = LARGE_UNEVEN_SIZE
         larger = [run for run in self.finished() if run.n > n]
-        if larger and larger[0].last_attempt_s * n / larger[0].n < _UNEVEN_S / _ERROR_FACTOR:
+        if larger and larger[0].running_s * n / larger[0].n < _UNEVEN_S / _ERROR_FACTOR:
             self.large_uneven = observe_sampled(
                 self._spec,
                 n,
                 _UNEVEN_S,
                 lambda *_: self._report(f"simulating {n:,} ranks", 1.0),
-                skipping=replace(largest.skipping, slow_ranks=[]),
             )

@@ -15,14 +15,10 @@ from emucoll.harness.scaling.profile.causes.users_lines import Line, Stack
 from emucoll.harness.scaling.profile.schema import PathSegment
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 
-Ending: TypeAlias = Literal[
-    "finished", "failed", "stopped", "out-of-memory", "refused", "try-again"
-]
-"""How a run has ended. It is `refused` for another limit of emucoll than time and memory. With
-`try-again`, its `skipping` is meant for another attempt.
-"""
-Divide: TypeAlias = Callable[[Stack], list[tuple[Stack, float]]]
-"""Returns the stacks that have really taken the time of a sampled one, each with its share."""
+Ending: TypeAlias = Literal["finished", "failed", "stopped", "out-of-memory", "refused"]
+"""How a run has ended. It is `refused` for another limit of emucoll than time and memory."""
+Refine: TypeAlias = Callable[[Stack], Stack]
+"""Returns the stack that has really taken the time of a sampled one."""
 SAMPLE_INTERVAL_S = 0.004
 CLEAR_S = 0.1
 """A rank's time at a line from which on it has enough samples, namely 25."""
@@ -40,31 +36,6 @@ class Timing(NamedTuple):
     """The calls that communicate. A loop around one of them may come to its lines again."""
 
 
-class SkippedStatement(NamedTuple):
-    """A statement that most ranks do not execute."""
-
-    file: str
-    line: int
-    column: int
-    callers: Stack = ()
-    """The calls that lead to its function. From elsewhere, that may get other arguments."""
-    is_slow: bool = True
-    """False if it is skipped only because it needs the result of a slow one."""
-
-
-class Skipping(msgspec.Struct, frozen=True, kw_only=True):
-    """What the earlier attempts of a run have found out about its slow statements."""
-
-    statements: list[SkippedStatement] = []
-    """Those that can be skipped."""
-    slow_ranks: list[int] = []
-    """The ranks that have to execute them, since no other rank may take as long."""
-    affordable_s: float = 0.0
-    """The computation of all ranks up to which nothing is skipped, since it is known to fit."""
-    is_final: bool = False
-    """Whether the run is to go on whatever else proves slow."""
-
-
 class Request(msgspec.Struct, frozen=True, kw_only=True):
     """What is to be simulated, and with how much of this machine."""
 
@@ -78,7 +49,6 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     """If it is given, the run only times some ranks."""
     without: Site | None = None
     """A site whose sleeps, computation and messages take no time."""
-    skipping: Skipping = Skipping()
 
 
 class BusiestRank(NamedTuple):
@@ -92,8 +62,6 @@ class BusiestRank(NamedTuple):
     all_ranks_s: float = 0.0
     ranks: int = 1
     """The number of ranks that have a sample there."""
-    is_skipped: bool = False
-    """Whether most ranks were only charged their time."""
     is_complete: bool = True
     """False if the run has ended while a rank might still have had more to do there."""
     is_shared_import: bool = False
@@ -138,15 +106,6 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     busiest_ranks: list[BusiestRank] = []
     moved_lines: list[tuple[Line, Line]] = []
     """The lines that have got the samples of an earlier one, each with that one."""
-    skipping: Skipping = Skipping()
-    timed_ranks: list[int] = []
-    """The ranks that have executed the skipped statements."""
-    skipping_ranks: int = 0
-    """The number of ranks that have not."""
-    whole_ranks: int = 0
-    """The number of ranks that had to execute them however long that takes."""
-    skipped_s: float = 0.0
-    """The CPU time that they have saved."""
     calls: list[ProgramCall] = []
     counts: dict[str, int] = {}
     sends: list[ProgramCall] = []
@@ -163,9 +122,9 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     messages: int = 0
     """The messages of the user's AllGather."""
     cpu_s: float = 0.0
-    """The CPU time of the run on this machine, with its earlier attempts."""
-    last_attempt_s: float = 0.0
-    """That of the last attempt, after its process had started."""
+    """The CPU time of the run on this machine."""
+    running_s: float = 0.0
+    """The part of it that came after its process had started."""
     grown_bytes: int = 0
     """The memory that the process has gained in that time."""
     peak_rss_bytes: int = 0
@@ -179,9 +138,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     @property
     def executed_s(self) -> float:
-        """The CPU time of the last attempt that the user's own code has taken."""
-        of_ranks = (each.all_ranks_s for each in self.busiest_ranks if not each.is_shared_import)
-        return max(0.0, sum(of_ranks) - self.skipped_s)
+        """The CPU time that the user's own code has taken in all ranks."""
+        return sum(each.all_ranks_s for each in self.busiest_ranks if not each.is_shared_import)
 
     def seconds_of(self, cause: Cause) -> float:
         """Return the time of a cause on the critical path."""

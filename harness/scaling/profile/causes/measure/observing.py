@@ -5,7 +5,7 @@ from itertools import groupby
 
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.scaling.profile.causes.measure.calls import COMPUTE, Call, Kind, Site
-from emucoll.harness.scaling.profile.causes.measure.observation import Divide, Ending, Observation
+from emucoll.harness.scaling.profile.causes.measure.observation import Ending, Observation, Refine
 from emucoll.harness.scaling.profile.causes.measure.path_times import Step, sum_by_cause
 from emucoll.harness.scaling.profile.causes.measure.recorded_run import RecordedRun
 from emucoll.harness.scaling.profile.critical_path import merge_short_segments
@@ -34,11 +34,11 @@ _PATH_ACTIVITIES: dict[Kind, str] = {
 def observe(
     run: RecordedRun,
     ending: Ending,
-    divide: Divide = lambda stack: [(stack, 1.0)],
+    refine: Refine = lambda stack: stack,
     allgather_computation: Iterable[Step] = (),
 ) -> Observation:
     """Return the critical path and the counts of a run. `allgather_computation` is added to it."""
-    steps = list(_at_real_lines([*_steps(run), *allgather_computation], divide))
+    steps = [_at_real_line(step, refine) for step in (*_steps(run), *allgather_computation)]
     calls, only_ranks = run.calls.by_label, dict[Site, int | None]()
     for label, only_rank in run.calls.only_ranks.items():
         if only_ranks.setdefault(calls[label].site, only_rank) != only_rank:
@@ -103,13 +103,10 @@ def _queue_kind(name: str, is_cpu: bool) -> Kind:
     return "root-cpu"
 
 
-def _at_real_lines(steps: Iterable[Step], divide: Divide) -> Iterator[Step]:
-    for step in steps:
-        if step.kind != "computation":
-            yield step
-            continue
-        for stack, share in divide(step.call.stack):
-            yield Step(step.rank, Call(stack, COMPUTE), step.kind, share * step.seconds)
+def _at_real_line(step: Step, refine: Refine) -> Step:
+    if step.kind != "computation":
+        return step
+    return step._replace(call=Call(refine(step.call.stack), COMPUTE))
 
 
 def _segments(run: RecordedRun, steps: Sequence[Step]) -> list[PathSegment]:

@@ -27,9 +27,7 @@ class Need(NamedTuple):
     """What a run will need."""
 
     cpu_s: float
-    """The CPU time, if most ranks skip what they have skipped in the largest run."""
-    computing_s: float
-    """The computation of all ranks together, if none skips anything."""
+    """The CPU time, of the simulator and of the user's code together."""
     simulating_s: float
     size_bytes: float
     messages: float
@@ -39,21 +37,14 @@ class Need(NamedTuple):
 
 def predict(runs: Sequence[Observation], n: int) -> Need:
     """Return what `n` ranks will need. `runs` have finished, and are in ascending order."""
-    last = runs[-1]
-    whole_s, executed_s = {}, {}
-    for computed in last.busiest_ranks:
-        if computed.is_shared_import:  # it is a part of the start of a run's process
-            continue
-        line = computed.stack[-1]
-        whole_s[line] = executed_s[line] = _all_ranks_s(runs, line, n)
-        if computed.is_skipped:
-            executed_s[line] = min(whole_s[line], last.whole_ranks * predict_rank_s(runs, line, n))
+    # An import that the ranks share is a part of the start of a run's process.
+    lines = [each.stack[-1] for each in runs[-1].busiest_ranks if not each.is_shared_import]
+    executed_s = {line: _all_ranks_s(runs, line, n) for line in lines}
     simulating_s = _simulating_s(runs, n)
     cpu_s = simulating_s + sum(executed_s.values())
     grown_bytes = [(run.n, float(run.grown_bytes)) for run in runs]
     return Need(
         cpu_s,
-        sum(whole_s.values()),
         simulating_s,
         size_bytes=predict_cost(grown_bytes, n, _CLEAR_BYTES),
         messages=predict_cost([(run.n, float(run.messages)) for run in runs], n),
@@ -65,9 +56,7 @@ def _simulating_s(runs: Sequence[Observation], n: int) -> float:
     """Return the time of the simulator itself. Its events show a growth long before its time does,
     and the time shows whatever the events miss.
     """
-    times_s = [
-        (run.n, max(0.0, run.last_attempt_s - run.executed_s)) for run in runs[-_FITTED_RUNS:]
-    ]
+    times_s = [(run.n, max(0.0, run.running_s - run.executed_s)) for run in runs[-_FITTED_RUNS:]]
     last, (_, last_s) = runs[-1], times_s[-1]
     work = fit_growth({run.n: run.work for run in runs[-_FITTED_RUNS:]}, None, n).at(n)
     factor = min(max(n / last.n, work / last.work), (n / last.n) ** _MAX_POWER)
@@ -92,7 +81,7 @@ def _power(runs: Sequence[Observation], line: Line) -> float:
     before = runs[-2]
     before_s = _sum_s(before, line)
     if before.kind == "small":  # it has no samples, so take what the simulation does not explain
-        before_s = before.cpu_s - (last.last_attempt_s - last.executed_s) * before.work / last.work
+        before_s = before.cpu_s - (last.running_s - last.executed_s) * before.work / last.work
     power = exponent_between(before.n, max(before_s, SAMPLE_INTERVAL_S), last.n, last_s)
     return min(max(0.0, power), _MAX_POWER)
 

@@ -64,8 +64,6 @@ class RecordedRun(VirtualRun):
         self.calls, self._without = calls, without
         self.timeouts: Timeouts | None = None
         self.refuses_sockets = False
-        self.timed_s: Callable[[], float] = lambda: 0.0
-        """Returns the time so far of a statement that is timed, and charged only at its end."""
         self.import_s: dict[Stack, float] = {}
         """What each rank would compute if it imported the modules that the ranks share."""
         self.counts_from_s = 0.0
@@ -148,7 +146,7 @@ class RecordedRun(VirtualRun):
 
     def ahead_s(self) -> float:
         """Return the computation of a program's present turn, which is yet to take its time."""
-        return sum(self._turn_s.values()) + self.timed_s()
+        return sum(self._turn_s.values())
 
     def compute(self, rank: int, stack: Stack, seconds: float) -> None:
         """Let the running rank compute. It can so lose a race, or let a timeout expire."""

@@ -48,7 +48,7 @@ from emucoll.harness.spec.resolved import Resolved, resolve
 
 _Run = TypeVar("_Run", bound=VirtualRun)
 _MAX_JOB_S = 5.0
-"""A job that would take more CPU time is left to the sampled runs, which may skip code."""
+"""A job that would take more CPU time is left to the sampled runs."""
 _MARGIN_S, _MARGIN_FACTOR = 2.0, 4.0
 """A size is given up when it has taken so much longer than another that has finished."""
 
@@ -172,7 +172,7 @@ class SmallJobs:
             run = self._simulate(n, make_run, max_cpu_s, watches_keys=changed is None)
         cpu_s = thread_time() - began_s
         seen = observe(run, "finished")
-        return msgspec.structs.replace(seen, kind="small", cpu_s=cpu_s, last_attempt_s=cpu_s)
+        return msgspec.structs.replace(seen, kind="small", cpu_s=cpu_s, running_s=cpu_s)
 
     def _simulate(
         self,

@@ -9,7 +9,6 @@ from emucoll.collectives.dry_run import MAX_MESSAGES
 from emucoll.errors import RAISE_MEMORY_LIMIT
 from emucoll.guard import MAX_CPU_S, memory_limit_bytes
 from emucoll.harness.formatting import format_duration, format_size
-from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.scaling.profile.causes.measure.ladder import Ladder
 from emucoll.harness.scaling.profile.causes.measure.observation import Observation
 from emucoll.harness.scaling.profile.causes.measure.prediction import Need
@@ -45,8 +44,6 @@ def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
     for busiest in observation.busiest_ranks:
         line = busiest.stack[-1]
         computing_s[linecache.getline(line.file, line.number).strip()] += busiest.all_ranks_s
-    statements = sorted(observation.skipping.statements)
-    skipped = (f"{short_path(statement.file)}:{statement.line}" for statement in statements)
     return replace(
         run,
         reached_s=observation.reached_s,
@@ -58,8 +55,6 @@ def describe_run(observation: Observation, is_expected: bool = True) -> SizeRun:
         store_content=observation.store_content,
         cpu_s=observation.cpu_s,
         peak_rss_bytes=observation.peak_rss_bytes,
-        skipped=list(dict.fromkeys(skipped)) if observation.skipping_ranks else [],
-        timed_ranks=observation.timed_ranks if observation.skipping_ranks else [],
     )
 
 
@@ -109,4 +104,4 @@ def describe_target(spec: ProfileSpec, ladder: Ladder, was_interrupted: bool) ->
 
 def _remedy_for_time(need: Need) -> str | None:
     """Return what would let a run finish. None stands for `emucoll run`, which has more time."""
-    return None if need.simulating_s + need.computing_s < MAX_CPU_S else _SMALLER_TARGET
+    return None if need.cpu_s < MAX_CPU_S else _SMALLER_TARGET

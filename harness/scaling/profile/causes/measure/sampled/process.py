@@ -30,7 +30,6 @@ from emucoll.harness.scaling.profile.causes.measure.calls import Site
 from emucoll.harness.scaling.profile.causes.measure.observation import (
     Observation,
     Request,
-    Skipping,
     Status,
     Timing,
 )
@@ -46,8 +45,6 @@ from emucoll.loading import look_in, own_search_path
 
 START_S = 1.0
 """About how long the process of a run takes to import emucoll."""
-_MAX_ATTEMPTS = 4
-"""The attempts of a run that may each find further slow statements."""
 _POLLS_PER_STATUS = 4
 _IDLE_CPU_S = 0.02
 """The CPU time between two polls that answering a request for the status may explain."""
@@ -65,7 +62,6 @@ class SampledRun:
         spec: ProfileSpec,
         n: int,
         max_cpu_s: float,
-        skipping: Skipping | None = None,
         timing: Timing | None = None,
         without: Site | None = None,
     ) -> None:
@@ -86,20 +82,15 @@ class SampledRun:
             search_path=own_search_path(),
             timing=timing,
             without=without,
-            skipping=skipping or Skipping(),
         )
-        self._earlier_attempts_s = 0.0
         self._child = GuardedChild(partial(Helper, __name__))
-
-    def _begin_attempt(self, request: Request) -> None:
         self._cpu_s = 0.0
         self._status = Status()
         self._observation: Observation | None = None
-        with suppress(HarnessError):  # `wait` says why the process has ended
-            self._child.helper.send(json.loads(msgspec.json.encode(request)))
 
     def __enter__(self) -> Self:
-        self._begin_attempt(self.request)
+        with suppress(HarnessError):  # `wait` says why the process has ended
+            self._child.helper.send(json.loads(msgspec.json.encode(self.request)))
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -110,56 +101,9 @@ class SampledRun:
         called now and then with the run's CPU time and its latest status. Limits are on CPU time,
         so that other load on the machine does not change how far a run gets.
         """
-        observation = self._wait_with_skipping(should_go_on)
-        return replace(observation, cpu_s=self._earlier_attempts_s + self._last_attempt_s)
 
-    def _wait_with_skipping(self, should_go_on: Callable[[float, Status], bool]) -> Observation:
-        """Return the result of some attempts. A run that mostly computes starts again and skips
-        its slow statements. That shows how long the whole code would take, and if the time is left,
-        a last attempt skips nothing.
-        """
-        observation = self._wait_for_attempt(should_go_on)
-        for attempt in count(2):
-            if observation.ending != "try-again":
-                break
-            skipping = observation.skipping
-            if attempt == _MAX_ATTEMPTS:
-                skipping = replace(skipping, is_final=True)
-            self._start_again(skipping)
-            earlier, observation = observation, self._wait_for_attempt(should_go_on)
-            if observation.ending == "stopped" and not observation.busy:
-                # The time ran out during the new start, so only the earlier attempt knows the line.
-                observation = replace(earlier, ending="stopped")
-        if self._whole_code_fits(observation):
-            self._start_again(Skipping(is_final=True))
-            last = self._wait_for_attempt(should_go_on)
-            if last.ending in ("finished", "failed"):
-                observation = last
-        return observation
-
-    @property
-    def _last_attempt_s(self) -> float:
-        return self._cpu_s if self._observation is None else self._observation.cpu_s
-
-    def _whole_code_fits(self, run: Observation) -> bool:
-        is_target = run.n == self.request.spec.target  # a smaller run only adds a point to a fit
-        if not (
-            run.is_finished and run.skipping_ranks and is_target and self.request.without is None
-        ):
-            return False
-        left_s = self.request.max_cpu_s - self._earlier_attempts_s - run.cpu_s
-        return run.cpu_s + run.skipped_s < left_s
-
-    def _start_again(self, skipping: Skipping) -> None:
-        self._earlier_attempts_s += self._last_attempt_s
-        left_s = self.request.max_cpu_s - self._earlier_attempts_s
-        self._child.restart()
-        self._begin_attempt(replace(self.request, skipping=skipping, max_cpu_s=left_s))
-
-    def _wait_for_attempt(self, should_go_on: Callable[[float, Status], bool]) -> Observation:
         def is_wanted() -> bool:
-            cpu_s = self._earlier_attempts_s + self._cpu_s
-            return should_go_on(cpu_s, self._status) or self._cpu_s < _MIN_CPU_S
+            return should_go_on(self._cpu_s, self._status) or self._cpu_s < _MIN_CPU_S
 
         try:
             if not self._receive_while(is_wanted):
@@ -215,8 +159,7 @@ def _serve() -> NoReturn:
     exit_at_once = os._exit
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     look_in(os.getcwd(), *request.search_path)
-    skipped = {statement[:3] for statement in request.skipping.statements}
-    executed_statements = mark_at_import(statements_to_mark, skipped)
+    executed_statements = mark_at_import(statements_to_mark)
 
     def send(answer: Status | Observation) -> None:
         answers.write(msgspec.json.encode(answer) + b"\n")

@@ -10,7 +10,7 @@ from types import FrameType
 
 from emucoll.harness.runtime.processes.usage import rss_bytes
 from emucoll.harness.scaling.profile.causes.measure.metered_run import usual_ranks
-from emucoll.harness.scaling.profile.causes.measure.observation import BusiestRank, Divide
+from emucoll.harness.scaling.profile.causes.measure.observation import BusiestRank, Refine
 from emucoll.harness.scaling.profile.causes.measure.sampled import line_timer
 from emucoll.harness.scaling.profile.causes.measure.sampled.line_timer import LineTimer
 from emucoll.harness.scaling.profile.causes.users_lines import (
@@ -134,16 +134,16 @@ class CpuSampler:
 
 
 def find_busiest_ranks(
-    computed_s: Mapping[Stack, Mapping[int, float]], divide: Divide, n: int
+    computed_s: Mapping[Stack, Mapping[int, float]], refine: Refine, n: int
 ) -> list[BusiestRank]:
     """Return the computation of each line in a job of `n` ranks, from that by stack and rank."""
     stacks_s: dict[Line, Counter[Stack]] = defaultdict(Counter)
     by_line: dict[Line, dict[int, float]] = defaultdict(lambda: defaultdict(float))
     for charged, by_rank in computed_s.items():
-        for stack, share in divide(charged):
-            stacks_s[stack[-1]][stack] += share * sum(by_rank.values())  # type: ignore[assignment]
-            for rank, seconds in by_rank.items():
-                by_line[stack[-1]][rank] += share * seconds
+        stack = refine(charged)
+        stacks_s[stack[-1]][stack] += sum(by_rank.values())  # type: ignore[assignment]
+        for rank, seconds in by_rank.items():
+            by_line[stack[-1]][rank] += seconds
     busiest = []
     for line, by_rank in by_line.items():
         if not any(by_rank.values()):

@@ -1,12 +1,10 @@
 """One sampled simulation. It ends its process, since freeing its ranks would take many seconds."""
 
-import random
 import signal
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from time import process_time
 from types import FrameType
 from typing import Any, NoReturn
@@ -30,7 +28,6 @@ from emucoll.harness.runtime.simulation.run import describe_store
 from emucoll.harness.runtime.simulation.strategy import is_vectorized
 from emucoll.harness.runtime.simulation.times import count_work, time_allgather
 from emucoll.harness.runtime.simulation.vectorized_peers import VectorizedPeers
-from emucoll.harness.runtime.statement_marks import set_guard
 from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.scaling.profile.causes.measure.calls import COMPUTE, Call, Calls, Site
 from emucoll.harness.scaling.profile.causes.measure.key_writes import CollisionLog
@@ -42,8 +39,6 @@ from emucoll.harness.scaling.profile.causes.measure.observation import (
     MemoryOfRank,
     Observation,
     Request,
-    SkippedStatement,
-    Skipping,
     Status,
 )
 from emucoll.harness.scaling.profile.causes.measure.observing import observe
@@ -57,14 +52,10 @@ from emucoll.harness.scaling.profile.causes.measure.sampled.samplers import (
     CpuSampler,
     find_busiest_ranks,
 )
-from emucoll.harness.scaling.profile.causes.measure.sampled.skip_search import find_skippable
-from emucoll.harness.scaling.profile.causes.measure.sampled.skipping import Skipper
 from emucoll.harness.scaling.profile.causes.measure.timeouts import Timeouts
 from emucoll.harness.scaling.profile.causes.users_lines import (
-    Owner,
     Stack,
     location_of,
-    owner_of,
 )
 from emucoll.harness.scaling.profile.simulate import setting_of
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -78,12 +69,6 @@ ASK = signal.SIGURG
 _NOTICEABLE_TURN_S = 1.0
 _MIN_ALLOCATED_BYTES = 16 * 2**20
 """What the process must grow by between two readings, for one rank to be the cause."""
-_MIN_SLOW_S = 2.0
-"""The computation of all ranks from which on another attempt is worth starting a process."""
-_MIN_SLOW_SHARE = 0.05
-"""The share of that computation from which on a stack is slow."""
-_SEEDED_RANKS = 2
-"""They skip nothing, like the first and the last rank. Each may compute for half a minute."""
 
 
 class _Run(RecordedRun):
@@ -119,16 +104,9 @@ class SampledSimulation:
         self._request, self._report, self._send_status = request, report, send_status
         self._is_in_handler = self._is_status_due = self._is_stopping = self._has_ended = False
         self._is_loaded = False
-        self._skipping = request.skipping
         self._sampler = CpuSampler(self._note_sample, self._note_memory)
-        self._skipper = self._make_skipper()
-        set_guard(self._skipper)
         self._began_s, self._began_bytes = process_time(), rss_bytes()
         self._calls = Calls(request.spec, request.n)
-        self._unskipped_s: dict[Stack, float] = defaultdict(float)
-        """The computation of all ranks outside of the skipped statements."""
-        self._skippable: dict[Stack, list[SkippedStatement]] = {}
-        """The statements that would spare ranks each of those stacks, once it was examined."""
         self._run: _Run | None = None
         self._collisions = CollisionLog()
         self._computed_s: dict[Stack, dict[int, float]] = defaultdict(lambda: defaultdict(float))
@@ -136,8 +114,7 @@ class SampledSimulation:
         self._charged_s: dict[Stack, float] = defaultdict(float)
         self._held_back_s: dict[Stack, dict[int, float]] = defaultdict(lambda: defaultdict(float))
         """The first samples of a stack, which take no virtual time unless more follow."""
-        self._dry_run_charges: list[tuple[Computed, bool]] = []
-        """What its ranks have computed, and whether that was timed instead of sampled."""
+        self._dry_run_charges: list[Computed] = []
         self._import_s: dict[Stack, float] = defaultdict(float)
         """The samples from before any rank ran. Later, only those of modules that ranks share."""
         self._script: Script | None = None
@@ -146,16 +123,6 @@ class SampledSimulation:
         """By rank and stack. Unlike the held bytes of each rank, these never fall."""
         self._held_bytes: Counter[int] = Counter()
         self._peak_bytes: Counter[int] = Counter()
-
-    def _make_skipper(self) -> Skipper:
-        n, generator = self._request.n, random.Random(self._request.spec.seed)
-        seeded = [generator.randrange(n) for _ in range(_SEEDED_RANKS)]
-        return Skipper(
-            self._skipping.statements,
-            self._running_rank,
-            partial(self._charge, is_timed=True),
-            chosen_ranks={0, n - 1, *seeded, *self._skipping.slow_ranks},
-        )
 
     def _running_rank(self) -> int | None:
         if self._run is not None:
@@ -190,7 +157,6 @@ class SampledSimulation:
                 else:  # the ranks will run it again
                     self._computed_s.clear()
             run = _Run(resolved, setting, self._calls, self._request.without)
-            run.timed_s = lambda: self._skipper.running_s
             run.import_s = dict(self._import_s)
             run.on_first_fault = self._computed_s.clear
             run.trace.on_store_request = self._collisions.note
@@ -247,9 +213,6 @@ class SampledSimulation:
             pass
         finally:
             self._is_in_handler = False
-        # Only the user's own code may be left half-way.
-        if frame is not None and owner_of(frame.f_code.co_filename) is Owner.USER:
-            self._skipper.end_long_probe()
 
     def _status(self) -> Status:
         if (run := self._run) is None:
@@ -260,67 +223,27 @@ class SampledSimulation:
         return Status(events=run.loop.events, places=places)
 
     def _note_sample(self, stack: Stack, seconds: float) -> None:
-        """Charge a sample of the user's own work, unless its statement is timed as a whole."""
+        """Charge a sample of the user's own work to the rank that is running."""
         if not self._is_loaded:
             self._import_s[stack] += seconds
             return
-        if self._skipper.is_timing:
-            self._skipper.note_sample(stack, seconds)
-            return
-        self._charge(stack, seconds, is_timed=False)
-        if self._skipping.is_final:
-            return
-        self._unskipped_s[stack] += seconds
-        is_slow = self._unskipped_s[stack] > _MIN_SLOW_SHARE * _MIN_SLOW_S
-        if is_slow and stack not in self._skippable:
-            with self._sampler.paused():  # the rank's frames are still below this signal handler
-                self._skippable[stack] = find_skippable(sys._getframe())
-
-    def _end_if_worth_skipping(self) -> None:
-        """Ask for another attempt once skippable computation has taken more time than all that
-        would have to be repeated.
-        """
-        slow_s = {stack: self._unskipped_s[stack] for stack in self._skippable}
-        skippable_s = sum(seconds for stack, seconds in slow_s.items() if self._skippable[stack])
-        other_s = process_time() - self._began_s - sum(self._unskipped_s.values())
-        least_s = max(_MIN_SLOW_S, self._skipping.affordable_s)
-        # Skipping gains little if most of the computation remains.
-        if skippable_s < max(least_s, other_s, sum(slow_s.values()) - skippable_s):
-            return
-        statements, ranks = list(self._skipping.statements), list(self._skipping.slow_ranks)
-        for stack, seconds in slow_s.items():
-            by_rank = self._computed_s.get(stack)
-            if by_rank and self._skippable[stack] and seconds > _MIN_SLOW_SHARE * skippable_s:
-                statements += self._skippable[stack]
-                ranks.append(max(by_rank, key=by_rank.__getitem__))
-        # One statement may be slow itself, and need the result of another. Then it sorts last.
-        distinct = {statement[:4]: statement for statement in sorted(statements)}
-        if (merged := list(distinct.values())) != self._skipping.statements:
-            self._try_again(Skipping(statements=merged, slow_ranks=ranks))
-
-    def _try_again(self, skipping: Skipping) -> NoReturn:
-        self._skipping = skipping
-        self.end("try-again")
-
-    def _charge(self, stack: Stack, seconds: float, is_timed: bool) -> None:
         run, rank = self._run, self._running_rank()
         if rank is None:
             return
         self._computed_s[stack][rank] += seconds
         if run is None:
             assert DryRun.current is not None
-            computed = Computed(DryRun.current.operations, rank, stack, seconds)
-            self._dry_run_charges.append((computed, is_timed))
+            self._dry_run_charges.append(Computed(DryRun.current.operations, rank, stack, seconds))
             return
         held_back_s = self._held_back_s[stack]
         held_back_s[rank] += seconds
         # A sample stands for 4 ms, which may be longer than a whole small job takes.
-        if is_timed or self._charged_s[stack] + seconds > NOTABLE_S:
+        if self._charged_s[stack] + seconds > NOTABLE_S:
             run.compute(rank, stack, held_back_s.pop(rank))
         self._charged_s[stack] += seconds
 
     def _note_memory(self, stack: Stack, growth_bytes: int) -> None:
-        """Attribute a large change of memory to the running rank, and review the run."""
+        """Attribute a large change of memory to the running rank."""
         # The ranks' imports come one after another, so a reading may cover several.
         is_of_one_rank = bool(stack) and stack[0].function != "<module>"
         rank = self._run.running_rank() if self._run is not None and is_of_one_rank else None
@@ -328,13 +251,11 @@ class SampledSimulation:
             self._allocated_bytes[rank][stack] += max(0, growth_bytes)
             self._held_bytes[rank] += growth_bytes
             self._peak_bytes[rank] = max(self._peak_bytes[rank], self._held_bytes[rank])
-        self._end_if_worth_skipping()
 
     def _end_with_outcome(self) -> NoReturn:
         assert self._run is not None
         self._has_ended = True
         if self._run.outcome.failure is None:
-            self._review_skipping()
             work = sum_work(report.work for report in self._run.outcome.finished.values())
             # The number of polls depends on how long the sampled computation has taken.
             is_steady = not any(
@@ -369,8 +290,8 @@ class SampledSimulation:
         without = self._request.without
         computations = [
             computed
-            for computed, is_timed in self._dry_run_charges
-            if (is_timed or computed.stack in clear)
+            for computed in self._dry_run_charges
+            if computed.stack in clear
             and Site(self._sampler.refined(computed.stack)[-1], COMPUTE) != without
         ]
         return [
@@ -378,34 +299,18 @@ class SampledSimulation:
             for _, rank, stack, seconds in longest_chain(self._script, computations)
         ]
 
-    def _review_skipping(self) -> None:
-        """Ask for another attempt if a run has finished, but may owe that to skipping."""
-        skipper, known = self._skipper, self._skipping
-        if skipper.has_raised and skipper.skipping_ranks:
-            # Something has handled the exception, which the other ranks have not even raised.
-            self._try_again(Skipping(is_final=True))
-        if (ranks := skipper.ranks_at_untimed()) and not known.is_final:
-            self._try_again(msgspec.structs.replace(known, slow_ranks=known.slow_ranks + ranks))
-
     def end(self, ending: Ending, **fields: Any) -> NoReturn:
         """Report what the run has shown."""
         self._has_ended = True
         sys.settrace(None)
-        skipper, cpu_s = self._skipper, process_time()
-        skipper.charge_unfinished()
-        refined, run = self._sampler.refined, self._run
-
-        def divide(stack: Stack) -> list[tuple[Stack, float]]:
-            return [(refined(inner), share) for inner, share in skipper.divide(stack).items()]
-
+        refined, run, cpu_s = self._sampler.refined, self._run, process_time()
         observation = Observation(n=self._request.n, ending=ending)
         if run is not None:
             chain = self._allgather_computation() if ending == "finished" else []
-            observation = observe(run, ending, divide, chain)
-        busiest = find_busiest_ranks(self._computed_s, divide, self._request.n)
-        for each in find_busiest_ranks({s: {0: t} for s, t in self._import_s.items()}, divide, 1):
+            observation = observe(run, ending, refined, chain)
+        busiest = find_busiest_ranks(self._computed_s, refined, self._request.n)
+        for each in find_busiest_ranks({s: {0: t} for s, t in self._import_s.items()}, refined, 1):
             busiest.append(each._replace(is_alone=False, is_shared_import=True))
-        skipped = {inner[-1] for stack in skipper.stacks for inner, _ in divide(stack)}
         memory = None
         if self._peak_bytes:
             [(rank, peak_bytes)] = self._peak_bytes.most_common(1)
@@ -414,17 +319,12 @@ class SampledSimulation:
         observation = msgspec.structs.replace(
             observation,
             busy=self._sampler.busiest_stack(),
-            busiest_ranks=[each._replace(is_skipped=each.stack[-1] in skipped) for each in busiest],
+            busiest_ranks=busiest,
             moved_lines=self._sampler.moved_lines(),
-            skipping=self._skipping,
-            timed_ranks=skipper.timed_ranks,
-            skipping_ranks=len(skipper.skipping_ranks),
-            whole_ranks=skipper.whole_ranks,
-            skipped_s=skipper.skipped_s,
             collisions=self._collisions.collisions(has_finished=ending == "finished"),
             memory=memory,
             cpu_s=process_time(),
-            last_attempt_s=cpu_s - self._began_s,
+            running_s=cpu_s - self._began_s,
             grown_bytes=max(0, peak_rss_bytes() - self._began_bytes),
             peak_rss_bytes=peak_rss_bytes(),
             max_bytes=self._request.max_bytes,

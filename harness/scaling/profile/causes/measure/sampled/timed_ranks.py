@@ -194,7 +194,7 @@ class TimedRanks:
         refined, n = self._sampler.refined, self._request.n
         busiest = [
             each._replace(is_complete=bool(self._done[each.stack[-1]]))
-            for each in find_busiest_ranks(self._computed_s, lambda stack: [(refined(stack), 1)], n)
+            for each in find_busiest_ranks(self._computed_s, refined, n)
         ]
         self._report(
             Observation(
