@@ -237,10 +237,8 @@ class OverLimit(Undecided):
     """The user's code has needed more of this machine than emucoll gives it."""
 
     error_code = ErrorCode.OVER_LIMIT
-    CPU, MEMORY, TURN, PACE = "cpu", "memory", "turn", "pace"
-    """The limits: on the time and the memory of all ranks, on one rank's time between calls, and on
-    the time that all ranks are predicted to take.
-    """
+    CPU, MEMORY, TURN = "cpu", "memory", "turn"
+    """The limits: on the time and the memory of all ranks, and on one rank's time between calls."""
 
     def __init__(self, need: str, line: str, limit: str) -> None:
         """`need` is written to follow "it". `line` is `file:line`, or empty if it is not known."""

@@ -34,7 +34,6 @@ from emucoll.errors import OverLimit, UsageError
 from emucoll.machine import free_memory, read_machine
 from emucoll.memory_file import create_memory_file
 from emucoll.memory_watcher import INTERRUPTING, LIMIT, SHARED_BEFORE, STAGE, WATCHING
-from emucoll.pace import Pace
 from emucoll.source_files import is_own_file, is_users_file, name_line
 
 MEMORY_VARIABLE = "EMUCOLL_MEMORY_GIB"
@@ -53,8 +52,6 @@ _RESERVE_STEP_BYTES = 64 * 2**20
 """The growth after which the free memory is read again, which takes a millisecond."""
 _INTERVAL_S, _LAST_SAMPLES = 0.02, 50
 """Most samples land in the simulator, so it takes some to find the user's line."""
-_CANNOT_FINISH_FACTOR = 2
-"""How many times the remaining CPU time a simulation must need to be given up early."""
 _MAX_CAUSES = 10
 """A chain of exceptions can be a cycle."""
 _UNDECIDED = 4
@@ -204,9 +201,6 @@ class Guard:
         """Why the code was stopped."""
         self.quiet_until_s = 0.0
         """The CPU time of the process before which a sample does nothing."""
-        self.gives_up_early = False
-        """Whether the code is stopped as soon as its pace shows that it cannot finish."""
-        self.pace: Pace | None = None
 
     @contextmanager
     def in_force(self) -> Iterator[None]:
@@ -249,9 +243,7 @@ class Guard:
         before_bytes, self._used_bytes = self._used_bytes, self._measure_memory()
         grown_bytes = self._used_bytes - before_bytes
         left_s = self._max_cpu_s - (process_time() - self._began_s)
-        needed_s = 0.0 if self.pace is None else self.pace.least_remaining_s(process_time())
-        cannot_finish = left_s > 0 and needed_s > _CANNOT_FINISH_FACTOR * left_s
-        is_near_end = cannot_finish or left_s < _LAST_SAMPLES * _INTERVAL_S
+        is_near_end = left_s < _LAST_SAMPLES * _INTERVAL_S
 
         # Most samples need no line, and so add next to nothing to the times that a profile takes.
         if is_near_end or grown_bytes > 0:
@@ -260,9 +252,6 @@ class Guard:
         if self._has_used_up_memory():
             # After a refusal, the line is no longer on the stack, but in the exception under way.
             self.stop_for_memory(sys.exception() if self.was_refused else None)
-        if cannot_finish and self._last_lines.total() >= _LAST_SAMPLES:
-            need = f"would take more than {needed_s / 60:,.1f} min of CPU time at its pace"
-            self._stop(OverLimit(need, _most_common(self._last_lines), OverLimit.PACE))
         if left_s < 0:
             self._stop(over_cpu_limit(self._max_cpu_s, _most_common(self._last_lines)))
 
@@ -350,16 +339,6 @@ def stop_if_out_of_memory(error: BaseException) -> None:
         cause = cause.__cause__ or cause.__context__
     if Guard.current.was_refused:
         Guard.current.stop_for_memory()
-
-
-@contextmanager
-def following_pace(nranks: int, running_rank: Callable[[], int | None]) -> Iterator[None]:
-    """Tell a guard that gives up early which rank is running within the block. See Pace."""
-    with ExitStack() as undo:
-        if (guard := Guard.current) is not None and guard.gives_up_early:
-            undo.callback(setattr, guard, "pace", guard.pace)
-            guard.pace = Pace(nranks, running_rank)
-        yield
 
 
 def has_stopped() -> bool:

@@ -29,7 +29,7 @@ from emucoll.collectives.comm import (
 )
 from emucoll.collectives.script import Script
 from emucoll.errors import AlgorithmError, OverLimit, TooManyMessages
-from emucoll.guard import following_pace, guarded, interrupted_line, stop_if_out_of_memory
+from emucoll.guard import guarded, interrupted_line, stop_if_out_of_memory
 from emucoll.hosts import RanksPerHost
 from emucoll.private_files import dry_running_users_code
 from emucoll.source_files import name_line
@@ -197,7 +197,6 @@ class DryRun:
                 warnings.catch_warnings(record=True) as self._warnings,
                 redirect_stdout(sys.stderr),
                 guarded(),
-                following_pace(self.nranks, lambda: self.running_rank),
             ):
                 warnings.filterwarnings("always", message=".*was never awaited")
                 self._run_ranks()

@@ -1,11 +1,13 @@
 """Records the critical path by the calls of a user's code, where `emucoll.sim.path` has phases.
 
 The phase of a piece is here the label of a call, and a server works in the phase of the call that
-it serves. Three more things are recorded:
+it serves. Four more things are recorded:
 
 - A CPU queues work for many calls. Its log says for which it has worked at any time.
 - A rank may have several threads or tasks. Each message and each timer gives the rank the chain of
   its own cause, which so passes on to whatever is then woken through a future or a lock.
+- A request that finds the store busy has waited for that work, but not for the past of whichever
+  rank happened to come before it. So its own chain counts up to the beginning of the busy period.
 - A rank that polls has really waited for the rank whose change it finds.
 """
 
@@ -47,6 +49,8 @@ class CallPath(Path):
         """For each CPU, the times until which it has worked in a phase, and these phases."""
         self._leaving: dict[int, Piece] = {}
         """For each network interface, the chain of the latest message that it has sent."""
+        self._requests: dict[End, Piece] = {}
+        """For each of a server's connections, the chain of a request that it has yet to handle."""
         self.polls: set[str] = set()
         """The calls that were repeated until another rank had done something, and their pauses."""
 
@@ -129,11 +133,24 @@ class CallPath(Path):
         number, cpu = process.number, process.cpu
         if number >= self._nranks or cause.process >= self._nranks:
             end.phase = cause.phase
+        if number >= self._nranks:
+            self._requests[end] = cause
         if is_awaited:
             if cpu.free_at <= cause.until:
                 self._last[number], self._busy_s[number] = cause, cpu.busy_s
             if (phase := end.phase) and phase is not self._phases[number]:
                 self._switch(number, phase, cpu.free_at)
+
+    def begin_request(self, end: End) -> None:
+        """Record that a server handles the request that has arrived on a connection."""
+        server = end.network.number
+        cause, last = self._requests.pop(end, None), self._last[server]
+        if cause is None or last is None or cause.until <= last.until:
+            return
+        # The server's chain ends where it has become busy.
+        while (before := cause.before) is not None and before.until >= last.until:
+            cause = before
+        self._last[server] = _new_piece(Piece, (before, last.until, *cause[2:]))
 
     def work_for(self, end: End) -> None:
         """See Path."""
@@ -177,6 +194,8 @@ class CallPath(Path):
                 self.polls.add(piece.phase)
         if later:
             self._last[process] = cause
+        elif cause and cause.before and last and cause.before.until == last.until:
+            self._last[process] = cause.before  # both belong to one busy period of a server
 
     def latest_process(self) -> int:
         """Return the process whose chain reaches furthest."""
@@ -210,10 +229,11 @@ class PolledStoreState(StoreState[Channel]):
 
     def handle(self, client: Channel, request: Request) -> bytes:
         """See StoreState."""
+        assert isinstance(client, VirtualChannel)
+        self._path.begin_request(client)
         reply, op = StoreState.handle(self, client, request), request[0]  # `super` takes longer
         if op is _WAIT:  # its reply comes when the key is there, so it is never a poll
             return reply
-        assert isinstance(client, VirtualChannel)
         store, now = client.network.number, client.network.loop.now
         is_write = op in _WRITES or (op is _ADD and request.number != 0)
         if not is_write:

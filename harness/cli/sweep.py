@@ -44,8 +44,8 @@ _OPTIONS = {
         ),
         Option(
             "--budget T",
-            "CPU time for each simulation of the target. A combination that needs more is "
-            "extrapolated, or is listed with the line that it was busy with. Default: 2min.",
+            "CPU time for each combination's run of the target. One that needs more is "
+            "extrapolated from smaller runs. Default: 2min.",
             TIME,
             dest="budget_s",
             default=None,

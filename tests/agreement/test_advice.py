@@ -12,7 +12,7 @@ from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.simulation import times
 from emucoll.harness.runtime.simulation.run import run_on_cluster
-from emucoll.harness.scaling.project import projection, simulate
+from emucoll.harness.scaling.estimate.projection import designs, simulators
 from emucoll.harness.scaling.project.projection import project
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
@@ -25,8 +25,8 @@ SHORT_QUEUE = f"--plan pytorch-2.13 -np 32 {CLUSTER}+somaxconn=16"
 
 @pytest.fixture(autouse=True)
 def _simulate_only_the_size_that_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(projection, "MIN_SIZES_TO_FIT", 1)
-    monkeypatch.setattr(simulate, "MAX_RANKS_IN_PROCESS", 10_000)
+    monkeypatch.setattr(designs, "MIN_SIZES_TO_FIT", 1)
+    monkeypatch.setattr(simulators, "MAX_RANKS_IN_PROCESS", 10_000)
 
 
 @pytest.mark.sampled

@@ -17,7 +17,7 @@ from emucoll.harness.runtime.result.assemble import OUTSIDE
 from emucoll.harness.runtime.simulation import plan as played
 from emucoll.harness.runtime.simulation.run import run_on_cluster
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.runtime.simulation.times import make_setting
+from emucoll.harness.runtime.simulation.tasks import make_setting
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.tasks import make_run_spec

@@ -13,7 +13,7 @@ from emucoll import api
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.simulation.run import run_on_cluster
-from emucoll.harness.runtime.simulation.times import make_setting
+from emucoll.harness.runtime.simulation.tasks import make_setting
 from emucoll.harness.scaling.profile.simulate import simulate_breakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.project.projection import project

@@ -1,16 +1,25 @@
-"""AllGathers in `project`: their own times, and those that have too many messages to simulate."""
+"""Estimates agree with plain simulations: their times, their extrapolations and their intervals."""
+
+import random
 
 import msgspec
 import pytest
 
 from emucoll.api import project
 from emucoll.collectives import Comm
-from emucoll.harness.scaling.project.extrapolation import sizes_to_extrapolate_from
+from emucoll.harness.runtime.simulation.tasks import Task, Times
+from emucoll.harness.scaling.estimate.projection.first_parts import question_of
+from emucoll.harness.scaling.estimate.projection.phases import times_of
+from emucoll.harness.scaling.estimate.projection.simulators import simulate
+from emucoll.harness.scaling.estimate.projection.uncertainty import (
+    quantile_interval,
+    sample_clusters,
+)
+from emucoll.harness.scaling.estimate.search import estimate
 from emucoll.harness.scaling.project.options import parse_project_spec
-from emucoll.harness.scaling.project.simulate import simulate
 from emucoll.harness.scaling.project.tasks import make_task
 from emucoll.harness.scaling.project.verdict import verdict
-from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
 
 CLUSTER = "h100-roce-16k"
 ALTERNATING = f"{__name__}:alternating"
@@ -26,15 +35,37 @@ async def alternating(comm: Comm) -> None:
         latest = await comm.sendrecv(second if step % 2 else first, latest)
 
 
+async def bruck(comm: Comm) -> None:
+    n, rank, distance = comm.nranks, comm.rank, 1
+    while distance < n:
+        blocks = comm.wrap(range(rank, rank + min(distance, n - distance)))
+        await comm.sendrecv((rank - distance) % n, blocks, (rank + distance) % n)
+        distance *= 2
+
+
+async def star(comm: Comm) -> None:
+    if comm.rank:
+        await comm.sendrecv(0, comm.have)
+        return
+    for other in range(1, comm.nranks):
+        await comm.recv(other)
+    for other in range(1, comm.nranks):
+        await comm.send(other, comm.have)
+
+
+def task_of(n: int, cluster: Cluster | None = None, **options: object) -> Task:
+    spec = parse_project_spec({"np": n, "cluster": CLUSTER, **options})
+    return make_task(spec.names[0], n, spec, cluster or find_cluster(CLUSTER, n))
+
+
+def extrapolate(task: Task, max_np: int) -> Times:
+    return times_of(estimate(msgspec.structs.replace(question_of(task), max_np=max_np)))
+
+
 @pytest.mark.ci
 def test_an_extrapolation_agrees_with_the_simulation_of_the_same_size() -> None:
-    spec = parse_project_spec({"np": 512, "allgather": ALTERNATING, "cluster": CLUSTER})
-    task = make_task(spec.names[0], 512, spec, find_cluster(CLUSTER, 512))
-    assert task.extrapolate_from == ()
-    simulated, extrapolated = (
-        simulate(task),
-        simulate(task._replace(extrapolate_from=(16, 32, 64, 128))),
-    )
+    task = task_of(512, allgather=ALTERNATING)
+    simulated, extrapolated = simulate(task), extrapolate(task, 128)
     assert extrapolated.total_s == pytest.approx(simulated.total_s, rel=0.02)
     assert extrapolated.allgather_s == pytest.approx(simulated.allgather_s, rel=0.05)
     outer_s = [
@@ -42,14 +73,66 @@ def test_an_extrapolation_agrees_with_the_simulation_of_the_same_size() -> None:
         for times in (simulated, extrapolated)
     ]
     assert outer_s[1] == pytest.approx(outer_s[0], rel=0.02)
-    large = msgspec.structs.replace(task.spec, nranks=98_304, ranks_per_host=6)
-    assert sizes_to_extrapolate_from(large) == (96, 192, 384, 768)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(seed, marks=pytest.mark.full if seed > 1 else pytest.mark.ci)
+        for seed in range(10)
+    ],
+)
+def test_no_extrapolation_is_quicker_than_the_bytes_of_a_rank_or_a_host_allow(seed: int) -> None:
+    generator, n = random.Random(seed), 16_384
+    name = ("bruck", "star")[seed % 2]
+    record_bytes = round(2 ** generator.uniform(3, 13))
+    task = task_of(n, allgather=f"{__name__}:{name}", record_bytes=record_bytes)
+    times, costs = extrapolate(task, generator.choice([128, 256, 512])), task.setting.costs
+    # Each rank has to get all other records, and each host those of all other hosts. In a star,
+    # one rank sends them all.
+    tables = n - 1 if name == "star" else 1
+    least_s = max(tables * (n - 1) * costs.byte_s, (n - 8) * costs.link_byte_s) * record_bytes
+    assert times.allgather_s >= least_s
+    assert times.total_s >= times.allgather_s
+
+
+@pytest.mark.parametrize(
+    "design",
+    [
+        pytest.param(
+            {"allgather": f"{__name__}:bruck", "record_bytes": 65536}, marks=pytest.mark.ci
+        ),
+        pytest.param({"allgather": f"{__name__}:star"}, marks=pytest.mark.full),
+        pytest.param({"allgather": ALTERNATING}, marks=pytest.mark.full),
+        pytest.param(
+            {"formation": "examples.tree:Tree", "allgather": "none"}, marks=pytest.mark.full
+        ),
+        pytest.param({"formation": "examples.tree:Tree"}, marks=pytest.mark.full),
+        pytest.param(
+            {"formation": "host-leaders", "allgather": f"{__name__}:bruck"}, marks=pytest.mark.full
+        ),
+    ],
+    ids=lambda design: "-".join(str(value).rpartition(":")[2] for value in design.values()),
+)
+def test_the_interval_of_the_critical_path_agrees_with_a_simulation_of_each_draw(
+    design: dict[str, object],
+) -> None:
+    n, draws = 256, 40
+    [plan] = project(np=n, cluster=CLUSTER, draws=draws, advice=False, **design).plans
+    assert plan.total_s - plan.computing_s == pytest.approx(
+        simulate(task_of(n, **design)).total_s, rel=0.05
+    )
+    samples = sample_clusters(find_cluster(CLUSTER, n), draws, seed=1)
+    drawn = quantile_interval([simulate(task_of(n, each, **design)).total_s for each in samples])
+    assert (plan.low_s, plan.high_s) == pytest.approx(drawn, rel=0.1)
 
 
 @pytest.mark.full
 def test_an_allgather_with_too_many_messages_is_marked_as_extrapolated() -> None:
-    result = project(np=[64, 16_384], allgather=ALTERNATING, cluster=CLUSTER, draws=0, advice=False)
-    assert [plan.extrapolated_from for plan in result.plans] == [[], [128, 256, 512, 1024]]
+    result = project(
+        np=[64, 16_384], allgather=ALTERNATING, cluster=CLUSTER, draws=0, advice=False, budget="10s"
+    )
+    assert [bool(plan.extrapolated_from) for plan in result.plans] == [False, True]
     assert "allgather-extrapolated" in [warning.code for warning in result.warnings]
     assert "(extrapolated)" in verdict(result)[0].text
 

@@ -14,7 +14,7 @@ from emucoll import api
 from emucoll.formation.nccl import NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.runtime.simulation.times import make_setting
+from emucoll.harness.runtime.simulation.tasks import make_setting
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.tasks import make_run_spec
 from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts

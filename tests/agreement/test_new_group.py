@@ -9,10 +9,10 @@ import pytest
 from emucoll.errors import PreflightRefused, UsageError
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.simulation.run import run, run_on_cluster
-from emucoll.harness.runtime.simulation.times import Task, make_setting
+from emucoll.harness.runtime.simulation.tasks import Task, make_setting
 from emucoll.harness.runtime.tcp.layout import lay_out_and_validate, resource_demand
+from emucoll.harness.scaling.estimate.projection.simulators import simulate
 from emucoll.harness.scaling.gallery.scenarios import three_pairings
-from emucoll.harness.scaling.project.simulate import simulate
 from emucoll.harness.spec.options.grids import expand_options
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve

@@ -11,19 +11,19 @@ from msgspec.structs import replace
 
 from emucoll import api
 from emucoll.collectives.rings import Ring
-from emucoll.harness.runtime.simulation.times import Task, make_setting
-from emucoll.harness.scaling.project import projection as engine
-from emucoll.harness.scaling.project.command_lines import ett_command
-from emucoll.harness.scaling.project.projection import project, project_init_s
-from emucoll.harness.scaling.project.simulate import Simulators, simulate
-from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.tasks import make_run_spec
-from emucoll.harness.scaling.project.uncertainty import (
+from emucoll.harness.runtime.simulation.tasks import Task, make_setting
+from emucoll.harness.scaling.estimate.projection.simulators import Simulators, simulate
+from emucoll.harness.scaling.estimate.projection.uncertainty import (
     exclusive_times,
     phase_factors,
     sample_clusters,
     total_time_per_sample,
 )
+from emucoll.harness.scaling.project import projection as engine
+from emucoll.harness.scaling.project.command_lines import ett_command
+from emucoll.harness.scaling.project.projection import project, project_init_s
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.scaling.project.tasks import make_run_spec
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.skew import LateRanks
 
@@ -58,7 +58,9 @@ def test_the_interval_from_a_small_job_matches_that_of_a_large_one(plan: str) ->
 
 @pytest.mark.ci
 def test_several_processes_project_the_same_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("emucoll.harness.scaling.project.simulate.MAX_RANKS_IN_PROCESS", 0)
+    monkeypatch.setattr(
+        "emucoll.harness.scaling.estimate.projection.simulators.MAX_RANKS_IN_PROCESS", 0
+    )
     spec = ProjectSpec(plan=("ncclx",), n=(16,), cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, 16)
     tasks = [

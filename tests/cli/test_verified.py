@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.scaling.profile.size_runs import failure_location
+from emucoll.harness.scaling.estimate.size_runs import failure_location
 from tests.cli.command import Commands
 
 VIRTUAL = ("--world", "virtual", "--cluster", "h100-roce-98k")

@@ -26,9 +26,9 @@ LAYER_TESTS = (
 )
 PROFILE_TESTS = (
     "tests/unit/scaling/profile/test_causes.py",
-    "tests/unit/scaling/profile/test_cpu_sampler.py",
+    "tests/unit/scaling/estimate/test_cpu_sampler.py",
     "tests/unit/scaling/profile/test_large_jobs.py",
-    "tests/unit/scaling/profile/test_sampled_run.py",
+    "tests/unit/scaling/estimate/test_sampled_run.py",
     "tests/unit/scaling/profile/test_target.py",
 )
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]

@@ -17,7 +17,7 @@ from emucoll.formation.store_client import StoreClient
 from emucoll.harness.runtime.simulation import groups as projected_groups
 from emucoll.harness.runtime.simulation.groups import GroupProjection
 from emucoll.harness.runtime.simulation.run import run
-from emucoll.harness.runtime.simulation.times import make_setting
+from emucoll.harness.runtime.simulation.tasks import make_setting
 from emucoll.harness.spec import frameworks
 from emucoll.harness.spec.layouts import make_group_kinds, parse_grouping
 from emucoll.harness.spec.options.grids import expand_options

@@ -40,6 +40,7 @@ from emucoll.harness.runtime.report.phase_chart import longest_phases, phases_ch
 from emucoll.harness.runtime.report.ranks_chart import ranks_section
 from emucoll.harness.runtime.report.servers_chart import servers_section
 from emucoll.harness.scaling.compare.charts import Side, two_runs_page
+from emucoll.harness.scaling.estimate.schema import PathSegment
 from emucoll.harness.scaling.gallery.charts import gallery_page
 from emucoll.harness.scaling.gallery.schema import GalleryResult
 from emucoll.harness.scaling.history.store import ENTRY_FILE, History
@@ -51,7 +52,7 @@ from emucoll.harness.scaling.profile.html_critical_path import (
 )
 from emucoll.harness.scaling.profile.html_flame_graphs import export_files, flames_section
 from emucoll.harness.scaling.profile.samples import Samples, load_samples
-from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
+from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.target_flame_graph import target_svg
 from emucoll.harness.scaling.project.charts import projection_page
 from emucoll.harness.scaling.project.schema import ProjectResult

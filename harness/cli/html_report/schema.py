@@ -6,7 +6,7 @@ import msgspec
 
 from emucoll.harness.report.model import Missing
 from emucoll.harness.results.schema import Document
-from emucoll.harness.scaling.profile.schema import PathSegment
+from emucoll.harness.scaling.estimate.schema import PathSegment
 
 
 class ReportResult(Document, kw_only=True, tag="emucoll.report/1"):

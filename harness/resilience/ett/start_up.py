@@ -16,7 +16,7 @@ from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.layouts import Layout, make_group_kinds, scalable_layout
 
 if TYPE_CHECKING:
-    from emucoll.harness.runtime.simulation.times import Times
+    from emucoll.harness.runtime.simulation.tasks import Times
 
 _REPLICATE = "dp_replicate"
 """torchtitan's dimension along which a sharded model is replicated."""

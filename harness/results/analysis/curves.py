@@ -55,7 +55,7 @@ def exponent_between(n1: float, value1: float, n2: float, value2: float) -> floa
     return math.log(value2 / value1) / math.log(n2 / n1)
 
 
-class Estimate(NamedTuple):
+class Amount(NamedTuple):
     """An amount at one size. With a probability of 0.9, it lies between `low` and `high`."""
 
     low: float
@@ -65,38 +65,38 @@ class Estimate(NamedTuple):
     """If false, the data do not tell the amount within a factor of 3."""
 
     @classmethod
-    def exactly(cls, value: float) -> "Estimate":
+    def exactly(cls, value: float) -> "Amount":
         """Return an amount that is known."""
         return cls(value, value, value)
 
-    def times(self, other: "Estimate") -> "Estimate":
+    def times(self, other: "Amount") -> "Amount":
         """Return the product of two amounts whose errors are independent."""
         value = self.value * other.value
         is_supported = self.is_supported and other.is_supported
         if min(self.low, other.low) <= 0:
-            return Estimate(0.0, value, self.high * other.high, is_supported)
+            return Amount(0.0, value, self.high * other.high, is_supported)
         below = math.hypot(math.log(self.value / self.low), math.log(other.value / other.low))
         above = math.hypot(math.log(self.high / self.value), math.log(other.high / other.value))
-        return Estimate(value / math.exp(below), value, value * math.exp(above), is_supported)
+        return Amount(value / math.exp(below), value, value * math.exp(above), is_supported)
 
-    def scaled_to(self, value: float) -> "Estimate":
+    def scaled_to(self, value: float) -> "Amount":
         """Return another amount that is as uncertain as this one."""
         if self.low == self.high or not self.value:
-            return Estimate(value, value, value, self.is_supported)
+            return Amount(value, value, value, self.is_supported)
         low, high = self.low / self.value, self.high / self.value
-        return Estimate(low * value, value, high * value, self.is_supported)
+        return Amount(low * value, value, high * value, self.is_supported)
 
 
 MAX_UNSUPPORTED_SHARE = 0.1
 """The share of a sum that may rest on no fit, for the sum to count as supported."""
 
 
-def add_up(parts: Iterable[Estimate]) -> Estimate:
+def add_up(parts: Iterable[Amount]) -> Amount:
     """Return the sum of amounts whose errors are independent."""
     parts = list(parts)
     value = sum(part.value for part in parts)
     unsupported = sum(part.value for part in parts if not part.is_supported)
-    return Estimate(
+    return Amount(
         low=value - math.hypot(*(part.value - part.low for part in parts)),
         value=value,
         high=value + math.hypot(*(part.high - part.value for part in parts)),
@@ -116,7 +116,7 @@ class Exponent(NamedTuple):
 class Curve:
     """An amount as a function of the number of ranks."""
 
-    estimate: Callable[[float], Estimate]
+    estimate: Callable[[float], Amount]
     order: Order
     """The growth of its fastest term that matters."""
     exponent: Exponent | None
@@ -166,9 +166,9 @@ class Curve:
 def term(factor: float, order: Order = ONE, spread: float = 1.0) -> Curve:
     """Return the curve `factor × order`. The truth may be `spread` times as large or as small."""
 
-    def estimate(n: float) -> Estimate:
+    def estimate(n: float) -> Amount:
         value = factor * order.at(n)
-        return Estimate(value / spread, value, value * spread)
+        return Amount(value / spread, value, value * spread)
 
     # This is the change of the exponent that has the same effect over a thousandfold growth.
     margin = round(math.log(spread, 1000), 2)
@@ -178,7 +178,7 @@ def term(factor: float, order: Order = ONE, spread: float = 1.0) -> Curve:
 def as_guess(curve: Curve, failure: str = NONE_FITS) -> Curve:
     """Return a curve that may decide what to look at, but that supports no figure."""
 
-    def estimate(n: float) -> Estimate:
+    def estimate(n: float) -> Amount:
         return curve.estimate(n)._replace(is_supported=False)
 
     return Curve(estimate, curve.order, curve.exponent, failure, threshold=curve.threshold)

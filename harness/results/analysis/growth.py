@@ -30,8 +30,8 @@ from emucoll.harness.results.analysis.curves import (
     NONE_FITS,
     NOT_ENOUGH_SIZES,
     ONE,
+    Amount,
     Curve,
-    Estimate,
     Exponent,
     Order,
     as_guess,
@@ -109,7 +109,7 @@ def fit_growth(
     repeats = _repeats(by_size)
     values = {n: _typical(runs) for n, runs in repeats.items()}
     if not any(values.values()):
-        return Curve(lambda _: Estimate.exactly(0.0), ONE, None, ALL_ZERO)
+        return Curve(lambda _: Amount.exactly(0.0), ONE, None, ALL_ZERO)
     target = max(target, *values)
     # A count of samples can be 0 by chance. Otherwise, the amount begins after its last 0.
     is_sampled = noise is not None and bool(noise.quantum)
@@ -128,8 +128,8 @@ def fit_growth(
     if noise is not None:
         return growth
 
-    def estimate(n: float) -> Estimate:
-        return Estimate.exactly(values[int(n)]) if n in values else growth.estimate(n)
+    def estimate(n: float) -> Amount:
+        return Amount.exactly(values[int(n)]) if n in values else growth.estimate(n)
 
     return replace(growth, estimate=estimate)
 
@@ -166,17 +166,17 @@ def _guess(values: Mapping[int, float], reason: str) -> Curve:
     """Continue the slope between the last two sizes, or from a single size linearly."""
     points = [(n, value) for n, value in values.items() if value]
     if not points:  # the amount has ended, as when a line is no longer reached
-        return Curve(lambda _: Estimate.exactly(0.0), ONE, None, reason)
+        return Curve(lambda _: Amount.exactly(0.0), ONE, None, reason)
     (largest, last), slope = points[-1], 1.0
     if len(points) > 1:
         slope = exponent_between(*points[-2], largest, last)
     power = min(max(slope, 0.0), _MAX_GUESSED_POWER)
 
-    def estimate(n: float) -> Estimate:
+    def estimate(n: float) -> Amount:
         reach = n / largest
         # It may stop growing, or grow by one power more.
         ends = last, last * reach ** (power + 1)
-        return Estimate(min(ends), last * reach**power, max(ends), is_supported=False)
+        return Amount(min(ends), last * reach**power, max(ends), is_supported=False)
 
     shown = round(slope, 2)
     exponent = Exponent(shown, min(shown, 0.0), round(shown + 1, 2)) if len(points) > 1 else None
@@ -230,7 +230,7 @@ def _find_polynomial(values: Mapping[int, float], target: int) -> Curve | None:
     power = max(p for p, factor in terms if factor * target**p >= MIN_TERM_SHARE * at_target)
     agreeing = list(takewhile(lambda point: is_on_it(*point), points))
     return Curve(
-        estimate=lambda n: Estimate.exactly(max(0.0, float(evaluate(factors, n)))),
+        estimate=lambda n: Amount.exactly(max(0.0, float(evaluate(factors, n)))),
         order=Order(power),
         exponent=Exponent(float(power), float(power), float(power)),
         shares={Order(p): float(factor * largest**p / last) for p, factor in terms},
@@ -380,13 +380,13 @@ class _Posterior:
         terms = self._fits.terms_at(np.array([row]), n)[0]
         return max(0.0, self._unit * float(terms @ self._fits.factors[row]))
 
-    def _estimate(self, row: int, n: float, is_exact: bool) -> Estimate:
+    def _estimate(self, row: int, n: float, is_exact: bool) -> Amount:
         """Return the value of the model in `row`, in a range that covers all hypotheses."""
         value = self._value(row, n)
         if is_exact:
-            return Estimate.exactly(value)
+            return Amount.exactly(value)
         if not value:  # the model has not begun, or has ended
-            return Estimate(0.0, 0.0, max(self._values.values()), is_supported=False)
+            return Amount(0.0, 0.0, max(self._values.values()), is_supported=False)
         rows, scales, weights = self._hypotheses
         terms = self._fits.terms_at(rows, n)
         values = np.maximum(np.sum(terms * self._fits.factors[rows], axis=1), 1e-12)
@@ -408,7 +408,7 @@ class _Posterior:
             and not self._has_noise
         )
         is_supported = probability >= _MIN_PROBABILITY and not has_just_changed
-        return Estimate(low, value, high, bool(is_supported))
+        return Amount(low, value, high, bool(is_supported))
 
     def _exponent(self, order: Order, row: int, is_exact: bool) -> Exponent | None:
         """Return the p of the models a + b·nᵖ, over the sizes that the best model describes."""

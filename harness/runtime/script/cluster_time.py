@@ -28,7 +28,7 @@ from emucoll.harness.runtime.simulation.script_traffic import (
     store_load_s,
     transfer_s,
 )
-from emucoll.harness.runtime.simulation.times import DEADLINE_S, Task, Times, make_setting
+from emucoll.harness.runtime.simulation.tasks import DEADLINE_S, Task, Times, make_setting
 from emucoll.harness.spec.calibrated import cluster_defaults
 from emucoll.harness.spec.plan_file import load_plan
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts

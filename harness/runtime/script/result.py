@@ -42,7 +42,7 @@ from emucoll.harness.runtime.script.messages import KindKey, Stack, Trust
 from emucoll.harness.runtime.script.recording import Event, RankRecording, Recording, Verdict
 from emucoll.harness.runtime.script.steps import summarize_steps
 from emucoll.harness.runtime.script.storage import imported_files
-from emucoll.harness.runtime.simulation.times import Times
+from emucoll.harness.runtime.simulation.tasks import Times
 from emucoll.harness.spec.run import Spec
 from emucoll.hosts import host_name
 

@@ -136,6 +136,8 @@ class SimulatedCluster:
         """The number of ranks that have finished, or that a program has lost for good."""
         self.formed = 0
         """The number of ranks that have formed the ring."""
+        self.computing_until_s: dict[int, float] = {}
+        """When each rank of a formation is done with what it has computed, if that is charged."""
         self.formed_at_s = array("d", [0.0]) * spec.nranks
         """When each rank that runs has formed it."""
         self._ring_check = VirtualRingCheck(spec.nranks)

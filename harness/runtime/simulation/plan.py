@@ -279,6 +279,10 @@ class VectorizedInitialization(Initialization):
                 for listener_name, offset in gather.addresses:
                     listener = listeners[self.plan.published.index(listener_name)]
                     table.put(rank.rank, offset, pack_address(listener.address))
+        if (
+            until_s := self._cluster.computing_until_s.get(rank.slot, 0.0)
+        ) > self._cluster.loop.now:
+            await sleep_until(self._cluster.loop, until_s)
         self._cluster.formed_at_s[rank.slot] = self._cluster.loop.time()
         self._cluster.note_formed()  # the rank goes on at once, as in NCCL
         if self.plan.has_lookup:

@@ -125,7 +125,7 @@ def run_on_cluster(
     resolved: Resolved,
     setting: Setting,
     progress: Progress | None = None,
-    on_success: Callable[[VirtualRun], None] | None = None,
+    on_success: Callable[[VirtualRun, RunResult], None] | None = None,
 ) -> RunResult:
     """Run a resolved spec on a given cluster, as a part of a larger command. Raises UsageError if
     its folder cannot be written to, and KeyboardInterrupt if the run was interrupted, so that the
@@ -141,7 +141,7 @@ def _simulate_without_gc(
     resolved: Resolved,
     setting: Setting,
     progress: Progress | None,
-    on_success: Callable[[VirtualRun], None] | None = None,
+    on_success: Callable[[VirtualRun, RunResult], None] | None = None,
 ) -> RunResult:
     """Simulate with the garbage collector off.
 
@@ -156,7 +156,7 @@ def _simulate(
     resolved: Resolved,
     setting: Setting,
     progress: Progress | None,
-    on_success: Callable[[VirtualRun], None] | None,
+    on_success: Callable[[VirtualRun, RunResult], None] | None,
 ) -> RunResult:
     """Lock and empty the folder of the result, run the simulation, and return its result."""
     with lock_directory(resolved.spec.out):
@@ -170,7 +170,7 @@ def _simulate(
         with abandon_on_interrupt(simulator):
             result = _run_and_collect(simulator)
         if result.ok and on_success is not None:
-            on_success(simulator)
+            on_success(simulator, result)
         return result
 
 
@@ -190,12 +190,17 @@ def _warn_of_closes(simulator: VirtualRun) -> Iterator[RunWarning]:
 
 def _run_and_collect(simulator: VirtualRun) -> RunResult:
     """Run the simulation, and return its result together with what it cost this machine."""
-    resolved, spec = simulator.resolved, simulator.spec
     start_s, cpu_before_s = time.monotonic(), cpu_s()
-    outcome = simulator.run()
+    simulator.run()
+    return collect_result(simulator, time.monotonic() - start_s, cpu_s() - cpu_before_s)
+
+
+def collect_result(simulator: VirtualRun, seconds: float, own_cpu_s: float) -> RunResult:
+    """Return the result of a simulation that has ended, and has taken these times here."""
+    resolved, spec, outcome = simulator.resolved, simulator.spec, simulator.outcome
     simulation = Simulation(
-        seconds=time.monotonic() - start_s,
-        cpu_s=cpu_s() - cpu_before_s,
+        seconds=seconds,
+        cpu_s=own_cpu_s,
         peak_rss_bytes=peak_rss_bytes(),
         events=simulator.loop.events,
         cluster_revision=CLUSTER_REVISION,

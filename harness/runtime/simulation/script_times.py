@@ -31,7 +31,8 @@ from emucoll.harness.runtime.simulation.script_traffic import (
     store_load_s,
     transfers_s,
 )
-from emucoll.harness.runtime.simulation.times import Task, Times, group_phases, time_all_ranks
+from emucoll.harness.runtime.simulation.tasks import Task, Times
+from emucoll.harness.runtime.simulation.times import group_phases, time_all_ranks
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.groups import GroupInit, GroupKind, Listed
 from emucoll.harness.spec.profiles.clusters import NEW_GROUP_S

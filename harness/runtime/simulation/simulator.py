@@ -21,7 +21,7 @@ import msgspec
 import numpy as np
 
 from emucoll.errors import Deadlock, UsageError
-from emucoll.guard import MAX_CPU_S, following_pace, guarded, has_stopped, stop_if_out_of_memory
+from emucoll.guard import MAX_CPU_S, guarded, has_stopped, stop_if_out_of_memory
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.failure.deadlock import join_stacks
 from emucoll.harness.runtime.failure.files import reject_if_disk_is_full
@@ -129,7 +129,6 @@ class VirtualRun(SimulatedCluster):
     def _simulate(self, has_users_code: bool) -> Outcome:
         with (
             guarded(max(MAX_CPU_S, self.spec.deadline_s)) if has_users_code else nullcontext(),
-            following_pace(self.spec.nranks, self._running_slot),
             pause_gc(),
             self._cleanup,
             redirect_stdout(sys.stderr) if self._runs_users_code() else nullcontext(),

@@ -1,10 +1,7 @@
-"""A simulation of which only the times are wanted, and its result."""
+"""Simulates a task, and reads its times."""
 
-import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from typing import NamedTuple
+from collections.abc import Sequence
 
 import msgspec
 import numpy as np
@@ -13,92 +10,19 @@ from emucoll.collectives import CoroutineAllGather
 from emucoll.errors import ErrorCode, HarnessError
 from emucoll.formation.store_client import StoreClient
 from emucoll.harness.results.metrics import COUNTS
+from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.failure.wrong_ring import as_exception
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.result.assemble import OUTSIDE
 from emucoll.harness.runtime.simulation.groups import KindFigures
 from emucoll.harness.runtime.simulation.run import run_on_cluster
-from emucoll.harness.runtime.simulation.script_job import ScriptJob
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.simulation.tasks import Task, Times
 from emucoll.harness.spec.calibrated import with_calibrated_phases
-from emucoll.harness.spec.profiles.clusters import Cluster, Formed, Hosts, Setting
+from emucoll.harness.spec.profiles.clusters import Formed
 from emucoll.harness.spec.resolved import Resolved, resolve
-from emucoll.harness.spec.run import Spec
 from emucoll.plans.steps import Lookup
-
-DEADLINE_S = 1e9
-"""The deadline of simulated runs, in virtual seconds: so long that none reaches it."""
-
-
-class Times(NamedTuple):
-    """The result of one run, in seconds."""
-
-    total_s: float
-    """The time until the last rank has finished."""
-    phases: dict[str, float]
-    """The mean time of each phase over the ranks, including phases within others."""
-    within: dict[str, str | None]
-    """The phase that contains each phase, or None."""
-    groups: tuple[KindFigures, ...] = ()
-    groups_s: float = 0.0
-    """The part of `total_s` that the process groups add."""
-    has_failed: bool = False
-    longest_s: Mapping[str, float] = {}
-    """The longest time of any rank in each phase of the communicator of all ranks."""
-    leads_s: Sequence[float] = ()
-    """How long before the last rank each one has that communicator, if groups follow it."""
-    allgather_s: float | None = None
-    """Without a plan, a rank's mean time in the AllGather after the last rank has begun it."""
-    extrapolated_from: tuple[int, ...] = ()
-    """See `Task.extrapolate_from`."""
-    formation_s: float | None = None
-    """The time until the last rank has formed the ring."""
-    lookup_s: float = 0.0
-    """The time from then until the last rank has the addresses of its peers."""
-    has_store_lookup: bool = False
-    formed: Formed | None = None
-    """Where other simulations can begin, if this was one of a formation alone."""
-    error: str | None = None
-    """Why the job fails. A simulation that `has_failed` without this was stopped by a limit."""
-    stopped: tuple[str, ...] = ()
-    """The arguments of the OverLimit that has ended the simulation of the whole job, if any."""
-    counts: Mapping[str, int] = {}
-    """What all ranks together do in each part, such as `allgather.bytes` or `program.requests`.
-    A formation has counts only if it was simulated alone, event by event.
-    """
-
-
-class Task(NamedTuple):
-    """One run, and the cluster on which it is simulated."""
-
-    spec: Spec
-    setting: Setting
-    all_ranks: Times | None = None
-    """The times of the communicator of all ranks, if they are known already."""
-    may_fail: bool = False
-    """Whether a failure is a result (`Times.has_failed`), and no error."""
-    extrapolate_from: tuple[int, ...] = ()
-    """The sizes at which the AllGather is simulated instead, because it has too many messages."""
-    script: ScriptJob | None = None
-    """What a script does, whose default group `spec` describes."""
-    repeats: float = 1.0
-    """About how many times the work of this task its process has to do in all."""
-    needs_leads: bool = False
-    """Whether `Times.leads_s` is needed although `spec` has no groups."""
-    formation: Times | None = None
-    """The times of the formation alone, if `setting.formed` comes from them."""
-    budget_s: float | None = None
-    """The CPU time after which the simulation is given up."""
-
-
-def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:
-    """Return the simulator's setting for ranks on `hosts` of the cluster. All AllGathers are
-    vectorized, whatever their size, and nothing but times is recorded. Descriptors and the store's
-    timeout do not limit the simulation.
-    """
-    limits = replace(cluster.limits, nofile=None, store_timeout_s=math.inf)
-    return replace(cluster.setting(hosts), vectorize_above=0, times_only=True, limits=limits)
 
 
 def group_phases(kinds: Sequence[KindFigures]) -> tuple[dict[str, float], dict[str, str | None]]:
@@ -120,22 +44,13 @@ def time_all_ranks(task: Task) -> Times:
     """
     spec = msgspec.structs.replace(task.spec, groups=(), group_init=None)
     resolved = with_calibrated_phases(resolve(spec), task.setting.init_s)
-    leads_s: list[float] = []
-    allgather_s, formed = None, None
+    times: list[Times] = []
 
-    def note_ends(simulator: VirtualRun) -> None:
-        nonlocal allgather_s, formed
-        if task.spec.groups or task.needs_leads:
-            ends_s = simulator.ends_s()
-            leads_s.extend((ends_s.max() - ends_s).tolist())
-        if not (resolved.has_computed_formation or resolved.plan.gathers) and simulator.ranks:
-            kept = (map(type, rank.kept) for rank in simulator.ranks)
-            formed = Formed(
-                tuple(simulator.formed_at_s), sum(StoreClient in types for types in kept)
-            )
-        allgather_s = time_allgather(simulator)
+    def read(simulator: VirtualRun, result: RunResult) -> None:
+        needs_leads = bool(task.spec.groups) or task.needs_leads
+        times.append(read_times(simulator, result, needs_leads, task.formation))
 
-    result = run_on_cluster(resolved, task.setting, on_success=note_ends)
+    result = run_on_cluster(resolved, task.setting, on_success=read)
     if result.error is not None and result.error.code == ErrorCode.WRONG_RING:
         raise as_exception(result.error, spec.nranks)
     if not result.ok or result.total_s is None:
@@ -146,6 +61,22 @@ def time_all_ranks(task: Task) -> Times:
         raise HarnessError(
             f"the simulation of {task.spec.label} with {task.spec.nranks:,} ranks failed: {reason}"
         )
+    return times[0]
+
+
+def read_times(
+    simulator: VirtualRun, result: RunResult, needs_leads: bool, formation: Times | None = None
+) -> Times:
+    """Return the times of a simulation that has succeeded. See Task for the last two arguments."""
+    assert result.total_s is not None
+    resolved, formed = simulator.resolved, None
+    leads_s: list[float] = []
+    if needs_leads:
+        ends_s = simulator.ends_s()
+        leads_s = (ends_s.max() - ends_s).tolist()
+    if not (resolved.has_computed_formation or resolved.plan.gathers) and simulator.ranks:
+        kept = (map(type, rank.kept) for rank in simulator.ranks)
+        formed = Formed(tuple(simulator.formed_at_s), sum(StoreClient in types for types in kept))
     # Leave out what is not a part of the ranks' own time, except for the start skew, without which
     # the phases would not add up to the total.
     phases = [
@@ -153,7 +84,7 @@ def time_all_ranks(task: Task) -> Times:
         for phase in result.phases
         if phase.within != OUTSIDE or phase.name == START_SKEW
     ]
-    earlier = task.formation or Times(0.0, {}, {})
+    earlier = formation or Times(0.0, {}, {})
     longest_s = {**earlier.longest_s, **{phase.name: phase.max_s or 0.0 for phase in phases}}
     lookups = (step.phase for step in resolved.plan.steps if isinstance(step, Lookup))
     return Times(
@@ -162,11 +93,14 @@ def time_all_ranks(task: Task) -> Times:
         within=earlier.within | {phase.name: phase.within for phase in phases},
         longest_s=longest_s,
         leads_s=leads_s,
-        allgather_s=allgather_s,
+        allgather_s=time_allgather(simulator),
         formation_s=result.formation.seconds if result.formation else None,
         lookup_s=sum(longest_s.get(phase, 0.0) for phase in lookups),
         has_store_lookup=resolved.plan.has_store_lookup,
         formed=formed,
+        computing_s=earlier.computing_s,
+        extrapolated_from=earlier.extrapolated_from,
+        unfinished=earlier.unfinished,
         counts={**earlier.counts, **count_work(resolved, result.work.ranks)},
     )
 

@@ -7,12 +7,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.runtime.simulation.times import DEADLINE_S
 from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.check.workloads import CHECKS
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
-from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER, LONG_BUDGET_S, MIN_BUDGET_S
-from emucoll.harness.scaling.project.spec import check_range
+from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER, LONG_BUDGET_S
+from emucoll.harness.scaling.project.spec import check_budget, check_range
 from emucoll.harness.spec.options.option import COUNT, START_SKEW, TIME, Option
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.script import MAX_RANKS
@@ -131,8 +130,7 @@ def with_target(spec: CheckSpec, options: Mapping[str, object]) -> CheckSpec:
         spec = replace(spec, max_np=max_np)
     if "budget" in given:
         budget_s = TIME.parse(str(given["budget"]))
-        if not MIN_BUDGET_S <= budget_s <= DEADLINE_S:
-            raise UsageError(f"--budget is {budget_s:g}s: expected at least {MIN_BUDGET_S:g}s")
+        check_budget(budget_s)
         spec = replace(spec, budget_s=budget_s)
     if "start_skew" in given:
         START_SKEW.parse(str(given["start_skew"]))

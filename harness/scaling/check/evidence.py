@@ -75,6 +75,8 @@ class ChangeFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The sizes at which changed arithmetic on the size or the rank comes out even, ascending."""
     unbuilt_sources: list[str] = []
     """Changed files that generated code may come from, of which both sides ran the same build."""
+    only_renames: bool = False
+    """True if both sides execute the same code, apart from its names and its layout."""
     runs_only_driver: bool = False
     """True if both sides ran one uncommitted driver, and that has imported nothing in git."""
 

@@ -11,7 +11,7 @@ from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import Document
 from emucoll.harness.results.script_lines import LineCost
 from emucoll.harness.scaling.check.spec import CheckSpec, GateKind
-from emucoll.harness.scaling.profile.schema import SizeRun
+from emucoll.harness.scaling.estimate.schema import SizeRun
 from emucoll.plans.revisions import FIRST_REVISION
 
 CheckVerdict: TypeAlias = Literal["pass", "fail", "inconclusive"]
@@ -24,11 +24,14 @@ RULES: dict[Rule, str] = {
     "the job neither uses nor names them.",
     "not-executed": "The candidate has to finish the target, but is not compared with the base "
     "there if no changed statement has run.",
+    "same-code": "If only names or the layout have changed, the candidate's large runs stand for "
+    "those of the base, so that both are charged the same time.",
     "works": "The candidate fails if it does not build or fails a small run. In any other run, it "
     "fails if it breaks where the base does not, or in another way at a changed line. It also "
     "fails if it is stopped unexpectedly where the base finishes, after twice the base's time or "
     "memory, or a tenth more simulated time.",
-    "bound": "A value fails if it is above its bound. If runs were repeated, their lowest counts.",
+    "bound": "A value fails if it is above its bound. If runs were repeated, their lowest counts. "
+    "A rise at the target that your code's measured time could explain has to show twice.",
     "growth": "A value fails if it grows faster with the number of ranks than its gate allows.",
     "measured": "A measured value is decided once its confidence interval is on one side of its "
     "bound, and is inconclusive until then.",
@@ -40,7 +43,7 @@ RULES: dict[Rule, str] = {
     "unseen-work": "More child processes than allowed are inconclusive, since their work is not "
     "seen.",
     "no-projection": "A time at the target is inconclusive if neither a run nor a fit supports it, "
-    "unless it is three times its bound.",
+    "unless it is three times its bound. So is a rise within the ranges of the projections.",
     "interrupted": "An interrupted check is inconclusive.",
     "unfinished-run": "A check is inconclusive if a limit of emucoll has ended or prevented a run "
     "below the target.",
@@ -143,7 +146,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     changed_lines_run: int = 0
     """The number of those that have run. Neither key counts tests that the job does not load."""
     shortcut: Rule | None = None
-    """`job-unchanged` or `not-executed`, if one of these rules has spared the check some runs."""
+    """`job-unchanged`, `not-executed` or `same-code`, if that rule has spared some runs."""
 
 
 class LoadedFiles(msgspec.Struct, frozen=True, kw_only=True):

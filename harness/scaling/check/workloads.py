@@ -7,7 +7,7 @@ from emucoll.harness.formatting import as_sentence, join_words, name_some, plura
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.scaling.check import library_defaults
 from emucoll.harness.scaling.check.default_gates import gates_for
-from emucoll.harness.scaling.profile.size_runs import failure_location, uneven_sizes
+from emucoll.harness.scaling.estimate.size_runs import failure_location, uneven_sizes
 from emucoll.harness.scaling.profile.spec import (
     DEFAULT_CLUSTER,
     default_allgather,

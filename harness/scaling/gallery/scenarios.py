@@ -11,10 +11,13 @@ import numpy as np
 from msgspec.structs import replace
 
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
+from emucoll.harness.scaling.estimate.projection.uncertainty import (
+    quantile_interval,
+    sample_clusters,
+)
 from emucoll.harness.scaling.gallery.schema import GallerySpec
 from emucoll.harness.scaling.project.projection import project
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.uncertainty import quantile_interval, sample_clusters
 from emucoll.harness.spec.groups import Listed
 from emucoll.harness.spec.layouts import Grouping
 from emucoll.harness.spec.profiles.clusters import find_cluster

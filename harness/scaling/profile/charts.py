@@ -13,6 +13,7 @@ from emucoll.harness.runtime.report.build import reporter_for
 from emucoll.harness.runtime.report.phase_chart import longest_phases
 from emucoll.harness.runtime.report.ranks_chart import ranks_section
 from emucoll.harness.runtime.report.servers_chart import servers_section
+from emucoll.harness.scaling.estimate.schema import PathSegment
 from emucoll.harness.scaling.profile.growth_charts import (
     growth_blocks,
     growth_colours,
@@ -22,7 +23,7 @@ from emucoll.harness.scaling.profile.html_critical_path import critical_path_sec
 from emucoll.harness.scaling.profile.html_flame_graphs import flames_section
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.samples import Samples
-from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
+from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.target_flame_graph import target_section
 
 

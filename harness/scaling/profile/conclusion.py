@@ -5,18 +5,13 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
-from emucoll.harness.results.analysis.curves import MAX_UNSUPPORTED_SHARE, Estimate
+from emucoll.harness.results.analysis.curves import MAX_UNSUPPORTED_SHARE, Amount
 from emucoll.harness.results.schema import JobFailure, RunError
+from emucoll.harness.scaling.estimate.schema import Outcome, SizeRun
 from emucoll.harness.scaling.profile import ranking
 from emucoll.harness.scaling.profile.costs import Costs, JobCost, sum_times
 from emucoll.harness.scaling.profile.job_stacks import job_stacks
-from emucoll.harness.scaling.profile.schema import (
-    Finding,
-    Highlight,
-    Outcome,
-    ProfileResult,
-    SizeRun,
-)
+from emucoll.harness.scaling.profile.schema import Finding, Highlight, ProfileResult
 from emucoll.harness.scaling.profile.wording import Wording, name_cost
 
 _LARGE_SHARE = 0.25
@@ -118,7 +113,7 @@ def _choose_highlights(
     return {cost: reason for cost, reason in chosen.items() if cost is not ranked[0]}
 
 
-def _make_finding(cost: JobCost, whole: Estimate | None, target: int) -> Finding:
+def _make_finding(cost: JobCost, whole: Amount | None, target: int) -> Finding:
     """Return the finding about a cost, without its text."""
     amount, time = cost.amount, cost.seconds
     largest = cost.largest_size or max(amount.values, default=None)

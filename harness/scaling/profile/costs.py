@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Any, Literal, NamedTuple, Self, TypeAlias
 
-from emucoll.harness.results.analysis.curves import Curve, Estimate, add_up
+from emucoll.harness.results.analysis.curves import Amount, Curve, add_up
 from emucoll.harness.results.analysis.growth import Noise, fit_growth
 from emucoll.harness.scaling.profile.known_bottlenecks import Bottleneck
 from emucoll.harness.scaling.profile.phases import parse_group_phase
@@ -41,7 +41,7 @@ class Quantity:
     values: Mapping[int, float]
     """By ascending size."""
     growth: Curve
-    at_target: Estimate
+    at_target: Amount
     is_projected: bool = True
     """False if the target itself was run or simulated."""
     is_withheld: bool = False
@@ -66,7 +66,7 @@ class Quantity:
     def of(cls, values: Mapping[int, float], growth: Curve, target: int, **labels: Any) -> Self:
         """Return a quantity whose growth has been fitted already."""
         is_projected = target not in values
-        at_target = growth.estimate(target) if is_projected else Estimate.exactly(values[target])
+        at_target = growth.estimate(target) if is_projected else Amount.exactly(values[target])
         fields: dict[str, Any] = {"at_target": at_target, "is_projected": is_projected} | labels
         return cls(values=values, growth=growth, **fields)
 
@@ -215,7 +215,7 @@ class Costs:
     costs: Sequence[JobCost]
     quantities: Sequence[Quantity]
     """All figures, including those of `costs`."""
-    whole: Estimate | None = None
+    whole: Amount | None = None
     """The time at the target to which shares refer; None if the times of the costs overlap."""
     total_s: float | None = None
     """The time until the last rank finishes at the target, if the workload knows it."""
@@ -242,7 +242,7 @@ class Costs:
     """What has ended the measurements early. It is raised once the rest has been reported."""
 
 
-def sum_times(costs: Sequence[JobCost]) -> Estimate:
+def sum_times(costs: Sequence[JobCost]) -> Amount:
     """Return the time of costs that do not overlap. It is supported if most of it has a figure."""
     times = [cost.seconds for cost in costs if cost.seconds is not None]
     return add_up(time.at_target._replace(is_supported=time.has_figure) for time in times)

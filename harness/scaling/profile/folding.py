@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 from emucoll.harness.results.analysis.call_tree import FRAME
 from emucoll.harness.runtime.ranks.frames import short_path
-from emucoll.harness.scaling.profile.source_lines import import_path
+from emucoll.harness.scaling.estimate.recording.source_lines import import_path
 from emucoll.source_files import is_users_file
 
 OUTSIDE_USERS_CODE = "outside your code (emucoll)"

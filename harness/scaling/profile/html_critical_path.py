@@ -14,9 +14,10 @@ from emucoll.harness.report.phase_colours import Colours, phase_of
 from emucoll.harness.results.forward_compatibility import unknown_names, writer_release
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.spans import Recording
+from emucoll.harness.scaling.estimate.schema import PathSegment
 from emucoll.harness.scaling.profile.critical_path import critical_path_of_run
 from emucoll.harness.scaling.profile.report import PATH_TITLE, critical_path_table
-from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
+from emucoll.harness.scaling.profile.schema import ProfileResult
 
 Key = TypeVar("Key")
 Cells = TypeVar("Cells", bound=tuple[str, ...])

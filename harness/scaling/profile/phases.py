@@ -8,15 +8,8 @@ SERVER_PHASE = "serve"
 """The name of a server's only phase."""
 MERGED_GATHERS = "AllGathers"
 """The name for all AllGathers of a plan together, where it has several."""
-FORMATION, ALGORITHM = "formation", "algorithm"
-"""How the phases of a user's formation begin, and those of a user's AllGather."""
 GROUPS = "groups"
 """The name for everything that ranks do for their process groups."""
-FORM, LOOK_UP, CONNECT_PEERS = "form", "look_up", "connect_peers"
-OWN_LOOKUP = "provide_addresses"
-"""The operations that emucoll does without a line of the user's on the stack. Each is the name of
-the function that does it.
-"""
 
 
 class GroupPhase(NamedTuple):

@@ -7,11 +7,11 @@ from typing import Literal, TypeAlias
 
 from emucoll.harness.results.analysis.curves import Curve
 from emucoll.harness.results.program import ProgramCall
+from emucoll.harness.scaling.estimate.fits import fit_largest
+from emucoll.harness.scaling.estimate.recording.source_lines import definition_of
 from emucoll.harness.scaling.profile.costs import Kind, Quantity
-from emucoll.harness.scaling.profile.fits import fit_largest
 from emucoll.harness.scaling.profile.phases import SERVER_PHASE
 from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown
-from emucoll.harness.scaling.profile.source_lines import definition_of
 from emucoll.programs.program import PROGRAM, Program
 from emucoll.sim.cost import Costs
 

@@ -7,10 +7,10 @@ from emucoll.harness.report.common import describe_saving
 from emucoll.harness.report.model import Block, Missing, Notes, Report, Section, Table
 from emucoll.harness.results.file_names import REPORT_FILE
 from emucoll.harness.results.saving import is_saved
+from emucoll.harness.scaling.estimate.schema import PathSegment
 from emucoll.harness.scaling.profile.schema import (
     TARGET_NOT_SIMULATED,
     TIMED_IN_SMALL_JOBS,
-    PathSegment,
     ProfileResult,
 )
 from emucoll.harness.scaling.profile.spec import ProfileSpec

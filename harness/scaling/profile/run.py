@@ -7,10 +7,11 @@ from emucoll.harness.results.failures import failure_from_exception
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.runtime.layer.workspace import private_files
 from emucoll.harness.runtime.run import run
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.estimate.size_runs import failed_run
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.saving import keep_result
-from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
-from emucoll.harness.scaling.profile.size_runs import failed_run
+from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.scaling.profile.workloads import PROFILERS
 from emucoll.harness.spec.run import Spec

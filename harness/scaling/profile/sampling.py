@@ -24,6 +24,7 @@ from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
 from emucoll.harness.runtime.tcp.loopback import run
+from emucoll.harness.scaling.estimate.recording.source_lines import users_functions
 from emucoll.harness.scaling.profile.folding import (
     OUTSIDE_USERS_CODE,
     computing_line,
@@ -36,7 +37,6 @@ from emucoll.harness.scaling.profile.library.recorder import Recorder
 from emucoll.harness.scaling.profile.measure import count_all_roots
 from emucoll.harness.scaling.profile.samplers import SAMPLE_INTERVAL_S, PySpy
 from emucoll.harness.scaling.profile.samples import RoleSamples
-from emucoll.harness.scaling.profile.source_lines import users_functions
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec

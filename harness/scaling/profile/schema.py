@@ -7,9 +7,9 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 
 from emucoll.harness.results.library import Library
-from emucoll.harness.results.program import ProgramCall
-from emucoll.harness.results.schema import Document, JobFailure, StoreContent
+from emucoll.harness.results.schema import Document, JobFailure
 from emucoll.harness.results.script import ScriptResult
+from emucoll.harness.scaling.estimate.schema import PathSegment, SizeRun
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.project.schema import Advice
 from emucoll.harness.spec.profiles.inputs import Input
@@ -32,55 +32,6 @@ ScarceResource: TypeAlias = Literal[
 ]
 """The resources that a job can run out of."""
 Highlight: TypeAlias = Literal["large", "own", "resource", "uncertain"]
-
-Outcome: TypeAlias = Literal["finished", "failed", "too-slow", "not-tried"]
-
-
-class SizeRun(msgspec.Struct, frozen=True, kw_only=True):
-    """How the run of one size has ended."""
-
-    n: int
-    """The number of ranks."""
-    outcome: Outcome
-    """It is `too-slow` if emucoll has stopped the run, because its time or memory was used up. A
-    run that is predicted not to fit is `not-tried`.
-    """
-    location: str | None = None
-    """The line of your code that failed, or that the run was busy with, as `file:line`."""
-    reason: str | None = None
-    """Why the run did not finish, in words."""
-    remedy: str | None = None
-    """What would let this size run. It is only given if `emucoll run` could not finish either."""
-    is_expected: bool = True
-    """False if the run took far more time or memory than the smaller sizes had predicted."""
-    reached_s: float | None = None
-    """The simulated time at the end of the run."""
-    cpu_s: float | None = None
-    """The CPU time that the run has taken on this machine."""
-    peak_rss_bytes: int | None = None
-    skipped: list[str] = []
-    """Only in results of 0.9.0 and earlier: the statements that most ranks have left out."""
-    timed_ranks: list[int] = []
-    """The ranks that have executed them. The others were charged their time."""
-    counts: dict[str, int] = {}
-    """In a finished run, what all ranks together have done in your code, such as `allgather.bytes`
-    or `program.requests`.
-    """
-    sends: list[ProgramCall] = []
-    """In a finished run, what each call of your AllGather has sent."""
-    computing_s: dict[str, float] = {}
-    """The sampled CPU time of all ranks together, by the source code of each of your lines."""
-    allgather_s: float | None = None
-    """The time of its AllGather alone, as `emucoll sweep` gives it."""
-    allgather_at_once_s: float | None = None
-    """That time if all ranks began at once, so that none could do a part of its work earlier."""
-    store_content: StoreContent | None = None
-    """What your program or formation has left in the store."""
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether all ranks have returned."""
-        return self.outcome == "finished"
 
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True):
@@ -183,8 +134,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The source code around `location`, with line numbers."""
     saves_s: float | None = None
     """The time that the job would gain at the target size without this cost. It is less than the
-    cost's own time if another cost would take its place. Unless the target was simulated without
-    it, it is the line's own time, and so an upper limit.
+    cost's own time if another cost would take its place. For a line of your program or
+    algorithm, it is the share of its time that `experiment` has saved, and None without one.
     """
     confirmed: bool = False
     """True if a simulation without this cost has shown the gain. `experiment` has its size."""
@@ -255,18 +206,6 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     def at(self, n: int) -> float | None:
         """Return the value at `n` ranks; None where there is none."""
         return dict(zip(self.sizes, self.values, strict=True)).get(n)
-
-
-class PathSegment(msgspec.Struct, frozen=True, kw_only=True):
-    """One segment of the critical path, during which one process is in one phase."""
-
-    who: str
-    """The process, such as `rank 7`, `root 0` or `store`."""
-    phase: str
-    what: str
-    """The activity that took most of the time, such as `cpu`, `sleep` or `latency`."""
-    from_s: float
-    until_s: float
 
 
 class StackTime(msgspec.Struct, frozen=True, kw_only=True):

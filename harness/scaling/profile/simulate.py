@@ -23,12 +23,13 @@ from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.runtime.simulation.times import make_setting
-from emucoll.harness.scaling.profile.budget import Budget, predict_cost
+from emucoll.harness.runtime.simulation.tasks import make_setting
+from emucoll.harness.scaling.estimate.needs import predict_cost
+from emucoll.harness.scaling.estimate.recording.source_lines import span_location
+from emucoll.harness.scaling.estimate.schema import PathSegment
+from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.groups import STORE_PARTS, GroupTime, time_groups
 from emucoll.harness.scaling.profile.phases import SERVER_PHASE
-from emucoll.harness.scaling.profile.schema import PathSegment
-from emucoll.harness.scaling.profile.source_lines import span_location
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.spec.profiles.clusters import Cluster, Setting, sequential_hosts
 from emucoll.harness.spec.resolved import resolve

@@ -12,9 +12,10 @@ from emucoll.errors import ErrorCode, UsageError
 from emucoll.formation.base import provides_addresses
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.growth import MIN_SIZES
-from emucoll.harness.runtime.simulation.times import DEADLINE_S
+from emucoll.harness.runtime.simulation.tasks import DEADLINE_S
 from emucoll.harness.runtime.validation import validate_run
-from emucoll.harness.scaling.project.spec import check_range
+from emucoll.harness.scaling.estimate.question import TARGET_BUDGET_S, Question, ask
+from emucoll.harness.scaling.project.spec import check_budget, check_range
 from emucoll.harness.spec.faults import Injection, as_kind
 from emucoll.harness.spec.groups import Callers, GroupInit, StoreBarrier
 from emucoll.harness.spec.launch import Launch, reject_attach
@@ -36,8 +37,8 @@ Progress: TypeAlias = Callable[[str, float], None]
 """A callback that receives the current stage of a profile, and the share of the work that is done.
 """
 MAX_SIZES, MAX_REPEATS = 32, 100
-BUDGET_S, LONG_BUDGET_S, MIN_BUDGET_S = 60.0, 300.0, 1.0
-"""The defaults and the least of --budget. The long one is for real code, and for the target."""
+BUDGET_S, LONG_BUDGET_S = 60.0, TARGET_BUDGET_S
+"""The defaults of --budget. The long one is for real code, and for the target."""
 NO_ALLGATHER, DEFAULT_CLUSTER = "none", "h100-roce-98k"
 STEPS = 64
 """The default for the most steps of an AllGather that a measured run does."""
@@ -295,10 +296,15 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             driver="compiled",
         )
 
-    def sampled_run_spec(self, n: int) -> Spec:
-        """Return the spec of a simulated run in which a program's computation takes time."""
-        charges_cpu = self.workload.supports("charge_cpu")
-        return replace(self.virtual_run_spec(n), charge_cpu=charges_cpu, deadline_s=DEADLINE_S)
+    def question(self) -> Question:
+        """Return what the profile of the user's code asks."""
+        return ask(
+            replace(self.virtual_run_spec(self.target), deadline_s=DEADLINE_S),
+            budget_s=self.budget_s or (LONG_BUDGET_S if self.runs_target else BUDGET_S),
+            sizes=self.n,
+            demands_sizes=not self.chooses_sizes,
+            max_np=self.max_np,
+        )
 
 
 def is_release(plan: str | None) -> bool:
@@ -338,8 +344,7 @@ def check_common_options(spec: ProfileSpec) -> None:
         check_range("-np", n, 2, INT_MAX)
     check_range("--target", spec.target, max(spec.n), INT_MAX)
     check_range("--repeat", spec.repeat, 1, MAX_REPEATS)
-    if spec.budget_s is not None and not MIN_BUDGET_S <= spec.budget_s <= DEADLINE_S:
-        raise UsageError(f"--budget is {spec.budget_s:g}s: expected at least {MIN_BUDGET_S:g}s")
+    check_budget(spec.budget_s)
     if spec.max_np is not None and not (spec.follows_causes or spec.workload.uses_workers):
         raise UsageError(
             "--max-np does not apply to a library. Use -np.",

@@ -2,9 +2,10 @@
 
 import math
 
-from emucoll.harness.formatting import format_duration, join_words, pluralize
+from emucoll.harness.formatting import format_duration, pluralize
 from emucoll.harness.report.model import Statement, labelled
 from emucoll.harness.results.schema import JobFailure
+from emucoll.harness.scaling.estimate.wording import describe_skipped, describe_unfinished
 from emucoll.harness.scaling.profile.job_stacks import REST
 from emucoll.harness.scaling.profile.phases import parse_group_phase
 from emucoll.harness.scaling.profile.schema import (
@@ -12,7 +13,6 @@ from emucoll.harness.scaling.profile.schema import (
     TARGET_NOT_SIMULATED,
     TIMED_IN_SMALL_JOBS,
     ProfileResult,
-    SizeRun,
 )
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.wording import (
@@ -153,24 +153,6 @@ def describe_job_failures(result: ProfileResult, spec: ProfileSpec) -> list[Stat
     return [statement._replace(is_failure=True) for statement in labelled("FAILS", texts)]
 
 
-def describe_unfinished(run: SizeRun) -> str:
-    """Return why a run is not complete."""
-    subject = f"The run of {run.n:,} ranks"
-    if run.outcome == "not-tried":
-        return f"emucoll did not run {run.n:,} ranks. {run.reason or ''}".rstrip()
-    if run.skipped:
-        return _describe_skipped(run)
-    if run.outcome == "failed":
-        where = "" if run.location is None else f" at {run.location}"
-        return f"{subject} failed{where}. {run.reason}"
-    text = f"{subject} did not finish. {run.reason}"
-    if run.location is None:
-        return text
-    if run.is_expected:
-        return f"{text} It had reached {run.location}."
-    return f"{text} The line {run.location} needs far more than it does in small jobs."
-
-
 def largest_finished(result: ProfileResult) -> int:
     """Return the largest size that has finished."""
     assert result.spec is not None
@@ -187,12 +169,6 @@ def describe_timed_jobs(result: ProfileResult) -> list[str]:
     return [f"It also timed your code on a few ranks of larger jobs, up to {max(sizes):,} ranks."]
 
 
-def _describe_skipped(run: SizeRun) -> str:
-    """Return what a stored run of 0.9.0 or earlier has left out."""
-    ranks = pluralize(len(run.timed_ranks), "rank")
-    return f"With {run.n:,} ranks, only {ranks} executed {join_words(run.skipped)}."
-
-
 def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:
     """Return what the runs have not shown. `command` runs the target."""
     target_run, statements = result.target_run, []
@@ -206,7 +182,7 @@ def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:
         if target_run.remedy is None:
             statements.append(Statement("", command, is_command=True))
     texts = [describe_unfinished(run) for run in result.other_runs if run.outcome != "finished"]
-    texts += [_describe_skipped(target_run)] if target_run and target_run.skipped else []
+    texts += [describe_skipped(target_run)] if target_run and target_run.skipped else []
     texts += [warning.text for warning in result.warnings if warning.code == TIMED_IN_SMALL_JOBS]
     statements += [Statement("", text) for text in (*texts, *result.unseen_branches)]
     return [statements[0]._replace(label="limits"), *statements[1:]] if statements else []

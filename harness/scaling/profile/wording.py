@@ -13,15 +13,17 @@ from emucoll.harness.report.model import Statement
 from emucoll.harness.results.analysis.curves import ALL_ZERO, CONSTANT, NONE_FITS, NOT_ENOUGH_SIZES
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
-from emucoll.harness.scaling.profile.phases import (
+from emucoll.harness.scaling.estimate.recording.calls import (
     ALGORITHM,
-    ALL_PHASES,
     CONNECT_PEERS,
     FORM,
     FORMATION,
     LOOK_UP,
-    MERGED_GATHERS,
     OWN_LOOKUP,
+)
+from emucoll.harness.scaling.profile.phases import (
+    ALL_PHASES,
+    MERGED_GATHERS,
     SERVER_PHASE,
     GroupPhase,
     parse_group_phase,
@@ -48,8 +50,6 @@ _STEPS_OF_EMUCOLL = {
     CONNECT_PEERS: "the set-up of the connections to peers",
 }
 """Words for the operations that are named after emucoll's functions, which no user calls."""
-_MAX_CONVINCING = 0.9
-"""An experiment that leaves more of a job's time than this is no evidence for a large saving."""
 _COUNTED = {
     "requests": "the number of requests",
     "connections": "the number of connections",
@@ -272,7 +272,7 @@ class Wording:
         if experiment is not None:
             subject = "this line" if finding.source_line else "this cost"
             without, before = _distinct_durations(experiment.without_s, experiment.with_s)
-            if experiment.n == target or experiment.without_s < _MAX_CONVINCING * experiment.with_s:
+            if finding.saves_s is not None:
                 text = (
                     f"emucoll simulated {experiment.n:,} ranks again without {subject}, and they "
                     f"started in {without} instead of {before}."

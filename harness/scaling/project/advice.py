@@ -10,7 +10,8 @@ from typing import NamedTuple
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.runtime.simulation.times import Task, Times
+from emucoll.harness.runtime.simulation.tasks import Task, Times
+from emucoll.harness.scaling.estimate.projection.simulators import Simulators
 from emucoll.harness.scaling.project.changes import (
     MIN_SHARE,
     Change,
@@ -20,7 +21,6 @@ from emucoll.harness.scaling.project.changes import (
 from emucoll.harness.scaling.project.command_lines import project_command, run_command
 from emucoll.harness.scaling.project.schema import Advice
 from emucoll.harness.scaling.project.script_changes import propose_script_changes
-from emucoll.harness.scaling.project.simulate import Simulators
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.workloads import projection_of
 from emucoll.harness.spec.run import Spec
@@ -69,7 +69,7 @@ def advise(
             setting="\n".join(change.setting for change in trial.changes),
             command=project_command(trial.job),
             check=None
-            if trial.task.extrapolate_from or projection_of(job).recorder
+            if times.extrapolated_from or projection_of(job).recorder
             else run_command(trial.job, trial.task.spec, trial.total_s),
             plan=job.names[0],
             n=job.n[0],
@@ -111,7 +111,13 @@ class _Trials:
     ) -> None:
         self._job, self._prepare, self._simulators = job, prepare, simulators
         self.base = prepare(job)
-        self._all_ranks = Times(times.total_s - times.groups_s, {}, {}, leads_s=times.leads_s)
+        self._all_ranks = Times(
+            times.total_s - times.groups_s,
+            phases={},
+            within={},
+            leads_s=times.leads_s,
+            computing_s=times.computing_s,
+        )
 
     def run(
         self, proposals: Sequence[Sequence[Change]], progress: Callable[[float], None]
@@ -132,11 +138,10 @@ class _Trials:
             elif _without_groups(task.spec) == _without_groups(self.base.spec):
                 task = task._replace(all_ranks=self._all_ranks)
             prepared.append((changes, job, task._replace(may_fail=True)))
-        results = self._simulators.simulate_all(
-            [task for *_, task in prepared], lambda done: progress(done / len(prepared))
-        )
+        results = self._simulators.simulate_all([task for *_, task in prepared], progress)
+        # No change touches the user's code, so another measurement of that would only be noise.
         finished = (
-            _Trial(*trial, times.total_s)
+            _Trial(*trial, times.total_s - times.computing_s + self._all_ranks.computing_s)
             for trial, times in zip(prepared, results, strict=True)
             if not times.has_failed
         )

@@ -3,10 +3,16 @@
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
-from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.results.phases import left_out_phases
 from emucoll.harness.runtime.simulation.groups import KindFigures
-from emucoll.harness.runtime.simulation.times import Times
+from emucoll.harness.runtime.simulation.tasks import Times
+from emucoll.harness.scaling.estimate.projection.designs import Projection
+from emucoll.harness.scaling.estimate.projection.uncertainty import (
+    PhaseFactors,
+    phase_time_per_sample,
+    quantile_interval,
+    total_time_per_sample,
+)
 from emucoll.harness.scaling.project.held_out_error import (
     evidence_parts,
 )
@@ -21,12 +27,6 @@ from emucoll.harness.scaling.project.schema import (
 from emucoll.harness.scaling.project.spec import (
     ProjectSpec,
 )
-from emucoll.harness.scaling.project.uncertainty import (
-    PhaseFactors,
-    phase_time_per_sample,
-    quantile_interval,
-    total_time_per_sample,
-)
 from emucoll.harness.spec.group_plan import default_group_init
 from emucoll.harness.spec.profiles.inputs import Input, Origin
 from emucoll.harness.spec.profiles.job_keys import SKEW, VERSION
@@ -39,15 +39,15 @@ def project_plan(
     spec: ProjectSpec,
     plan: str,
     n: int,
-    by_size: dict[int, Times],
+    projection: Projection,
     factors: PhaseFactors | None,
     evidence: Sequence[Evidence],
 ) -> ProjectedPlan:
     """Return the prediction for one plan with `n` ranks.
 
-    `by_size` has the plan's simulated times at `n` and at the other sizes, to which complexities
-    are fitted. `factors` are the effects of the sampled clusters; None if there are no intervals.
+    `factors` are the effects of the sampled clusters; None if there are no intervals.
     """
+    by_size = projection.by_size
     times = by_size[n]
     phases = []
     for name, outer in times.within.items():
@@ -61,7 +61,7 @@ def project_plan(
                 seconds=times.phases[name],
                 low_s=low,
                 high_s=high,
-                law=_name_growth(seconds),
+                law=projection.name_growth(seconds),
                 within=outer,
             )
         )
@@ -71,7 +71,7 @@ def project_plan(
     # The model's errors in the runs that validated this plan's formation and AllGathers.
     parts = evidence_parts(spec, plan, evidence)
     errors = [checked.error for checked in evidence if checked.part in parts]
-    groups = [_project_groups(figures, by_size) for figures in times.groups]
+    groups = [_project_groups(figures, projection) for figures in times.groups]
     # `within` maps each phase to the one that contains it, so a leaf is not among its values.
     leaf_phases = [name for name in times.phases if name not in times.within.values()]
     return ProjectedPlan(
@@ -91,27 +91,26 @@ def project_plan(
         # A script without a process group initializes no communicator, so it leaves nothing out.
         left_out=left_out_phases(times.longest_s) if times.longest_s else [],
         allgather_s=times.allgather_s,
+        computing_s=times.computing_s,
         extrapolated_from=list(times.extrapolated_from),
     )
 
 
-def _name_growth(by_size: dict[int, float]) -> str:
-    return fit_growth(by_size, noise=None, target=max(by_size)).formula
-
-
-def _project_groups(figures: KindFigures, by_size: dict[int, Times]) -> ProjectedGroups:
+def _project_groups(figures: KindFigures, projection: Projection) -> ProjectedGroups:
     """Return the `figures` of one kind of process groups, with the complexity of each over the
     simulated sizes.
     """
     figures_by_size = {
         n: at_size
-        for n, times in by_size.items()
+        for n, times in projection.by_size.items()
         for at_size in times.groups
         if at_size.kind == figures.kind
     }
 
     def complexity_of(field: str) -> str:
-        return _name_growth({n: getattr(each, field) for n, each in figures_by_size.items()})
+        return projection.name_growth(
+            {n: getattr(each, field) for n, each in figures_by_size.items()}
+        )
 
     return ProjectedGroups(
         kind=figures.kind,
@@ -141,7 +140,7 @@ def compare_plans(
             if plan == base:
                 continue
             low = high = None
-            if sampled:
+            if (base, n) in sampled and (plan, n) in sampled:
                 base_s = total_time_per_sample(nominal[base, n], sampled[base, n])
                 plan_s = total_time_per_sample(nominal[plan, n], sampled[plan, n])
                 low, high = quantile_interval(base_s / plan_s)

@@ -15,7 +15,7 @@ import numpy as np
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
 from emucoll.harness.formatting import join_words
 from emucoll.harness.runtime.simulation.script_job import ScriptJob
-from emucoll.harness.runtime.simulation.times import Task, Times
+from emucoll.harness.runtime.simulation.tasks import Task, Times
 from emucoll.harness.scaling.project.carried import release_of
 from emucoll.harness.scaling.project.overflow import first_overflow
 from emucoll.harness.scaling.project.spec import ProjectSpec

@@ -38,7 +38,7 @@ def ett_command(job: ProjectSpec) -> str | None:
         cluster = with_change(job.cluster, SKEW, format_skew(job.start_skew))
         cluster = with_change(cluster, SKEW_FACTOR, 1)
         job = msgspec.structs.replace(job, cluster=cluster, start_skew=None)
-    ignored = ("draws", "seed", "out", "advice")  # these do not describe the job
+    ignored = ("draws", "seed", "out", "advice", "budget_s")  # these do not describe the job
     words = [word for name, option in _options(job) if name not in ignored for word in option]
     return shlex.join(["emucoll", "ett", *words])
 
@@ -78,8 +78,8 @@ def _options(job: ProjectSpec) -> Iterator[tuple[str, list[str]]]:
             continue
         if name == "plan" and projection_of(job).choose_plan:
             continue
-        if name == "deadline_s":
-            yield name, ["--deadline", f"{value:g}s"]
+        if name in ("deadline_s", "budget_s"):
+            yield name, [f"--{name.removesuffix('_s')}", f"{value:g}s"]
         elif name == "groups":
             written = str(value) if isinstance(value, Layout) else format_groups(value)
             yield name, [flag, job.groups_text or written]

@@ -19,15 +19,15 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.analysis.growth import growth_factor
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.ranks.state import START_SKEW
-from emucoll.harness.runtime.simulation.times import Task, Times
+from emucoll.harness.runtime.simulation.tasks import Task, Times
+from emucoll.harness.scaling.estimate.projection.simulators import simulate_all_ranks
+from emucoll.harness.scaling.estimate.question import roots_at_size, skew_at_size
 from emucoll.harness.scaling.project.advice import first_job
 from emucoll.harness.scaling.project.carried import release_of
 from emucoll.harness.scaling.project.command_lines import format_run_command
 from emucoll.harness.scaling.project.overflow import first_overflow
 from emucoll.harness.scaling.project.schema import FAILS_WARNING, Failure
-from emucoll.harness.scaling.project.simulate import simulate_all_ranks
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.project.tasks import roots_at_size, skew_at_size
 from emucoll.harness.scaling.project.verdict import describe_failure
 from emucoll.harness.scaling.project.workloads import projection_of
 from emucoll.harness.spec.job_settings import (
@@ -456,8 +456,8 @@ class _ProjectedJob:
             first_job(spec),
             n=(n,),
             cluster=cluster,
-            roots=roots_at_size(spec, n),
-            start_skew=skew_at_size(spec, n),
+            roots=roots_at_size(spec.roots, max(spec.n), n),
+            start_skew=skew_at_size(spec.start_skew, n),
         )
         if self._layout not in (None, spec.groups):  # as typed, they fit one size only
             job = msgspec.structs.replace(job, groups=self._layout or (), groups_text=None)

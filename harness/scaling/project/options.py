@@ -108,6 +108,14 @@ PROJECT_OPTIONS: OptionGroups = {
             SIZE,
         ),
         Option(
+            "--budget T",
+            "CPU time for the run of each size of your own formation or AllGather. A size that "
+            "needs more is extrapolated. Default: 300s.",
+            TIME,
+            dest="budget_s",
+            rare=True,
+        ),
+        Option(
             "--validation FILE",
             "Result of `emucoll validate --out FILE`. You need it to project an algorithm of your "
             "own, unless that algorithm is an AllGather written as an `async def` function.",

@@ -1,16 +1,10 @@
-"""Project plans to clusters: simulate every plan at every size in virtual time, and find how much
-the cluster's uncertain values change the result.
-
-The requested sizes are simulated in full. For the interval, the same plans are simulated with
-values sampled from their ranges, but with at most MAX_SAMPLED_RANKS ranks. For a larger size, each
-phase is taken to change by the same factor as there, since it consists of the same steps, serial
-servers and loops at both sizes. All results are marked `projected`.
+"""Projects plans to clusters, and adds what a user does with their times: the limits at which the
+job fails, and advice. All results are marked `projected`.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING
@@ -24,8 +18,22 @@ from emucoll.harness.results.phases import NCCL_INIT_PHASES
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import group_warnings, plan_warnings
-from emucoll.harness.runtime.simulation.script_job import ScriptJob
-from emucoll.harness.runtime.simulation.times import Task, Times
+from emucoll.harness.runtime.simulation.tasks import Task, Times
+from emucoll.harness.scaling.estimate.projection.designs import (
+    Design,
+    Projection,
+    project_designs,
+    sampling_size,
+)
+from emucoll.harness.scaling.estimate.projection.simulators import Simulators, simulate
+from emucoll.harness.scaling.estimate.projection.uncertainty import (
+    PhaseFactors,
+    is_uncertain,
+    sample_clusters,
+    total_time_per_sample,
+    with_values,
+)
+from emucoll.harness.scaling.estimate.wording import describe_extrapolation
 from emucoll.harness.scaling.project.advice import advise
 from emucoll.harness.scaling.project.assemble import (
     PlanAndSize,
@@ -48,11 +56,9 @@ from emucoll.harness.scaling.project.limits import failure_warnings, find_failur
 from emucoll.harness.scaling.project.published import published_points
 from emucoll.harness.scaling.project.schema import (
     Failure,
-    ProjectedPlan,
     ProjectResult,
     Sensitivity,
 )
-from emucoll.harness.scaling.project.simulate import Simulators, simulate
 from emucoll.harness.scaling.project.spec import (
     ProjectSpec,
     check,
@@ -65,16 +71,7 @@ from emucoll.harness.scaling.project.tasks import (
     make_task,
     with_retries_enforced,
 )
-from emucoll.harness.scaling.project.uncertainty import (
-    PhaseFactors,
-    is_uncertain,
-    phase_factors,
-    sample_clusters,
-    total_time_per_sample,
-    with_values,
-)
 from emucoll.harness.scaling.project.workloads import projection_of
-from emucoll.harness.spec.layouts import Grouping, scalable_layout
 from emucoll.harness.spec.plan_file import content_of
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
 from emucoll.harness.spec.resolved import resolve
@@ -82,14 +79,6 @@ from emucoll.harness.spec.resolved import resolve
 if TYPE_CHECKING:
     from emucoll.harness.scaling.project.script import RecordedScript
 
-MAX_SAMPLED_RANKS = 2048
-"""The largest number of ranks with which sampled values are simulated."""
-GROWTH_SIZES = (512, 1024, 2048, 4096, 8192)
-"""The sizes that are simulated in addition, to fit complexities, if they are below the largest
-requested one.
-"""
-MIN_SIZES_TO_FIT = 5
-"""The number of sizes that are simulated at least, to fit complexities."""
 MIN_SAMPLES = 20
 """The fewest samples for which one is expected to fall beyond each end of the interval."""
 _VALUE_CHANGE = 0.02
@@ -151,7 +140,6 @@ def project(
     validations = find_evidence(spec)
     check_runs(spec, cluster)
     order_warnings = rank_order_warnings(spec)
-    sizes = _sizes_for_growth(spec) if detailed else sorted(spec.n)
     recorded: RecordedScript | None = None
     if (recorder := projection_of(spec).recorder) is not None:
         recorded = resolve_name(recorder)(spec, cluster, script_progress or Progress(enabled=False))
@@ -161,22 +149,49 @@ def project(
     def prepare(job: ProjectSpec) -> Task:
         return checked_task(job)._replace(script=script_of_size(job.n[0]))
 
+    def task_of(plan: str, n: int, variant: Cluster) -> Task:
+        return make_task(plan, n, spec, variant)._replace(script=script_of_size(n))
+
+    raised = _raise_each_value(spec, cluster) if spec.draws and detailed else {}
+    design = partial(
+        Design,
+        sizes=spec.n,
+        cluster=cluster,
+        groups=spec.groups,
+        samples=sample_clusters(cluster, spec.draws, spec.seed, spec.workload.makes_own_calls),
+        changes=list(raised.values()),
+        needs_growth=detailed and recorded is None,
+    )
     with _explain_other_sizes(spec), Simulators() as simulators:
-        simulations = _Simulations(spec, cluster, simulators, progress, script_of_size)
-        nominal, sampled, sensitivities = simulations.run(sizes, detailed)
-        failures = simulations.failures(nominal) if detailed else []
+        designs = [design(partial(task_of, plan)) for plan in spec.names]
+        projected = project_designs(simulators, designs, partial(progress, "simulating"))
+        projections = dict(zip(spec.names, projected, strict=True))
+        nominal = {(plan, n): projections[plan].by_size[n] for plan in spec.names for n in spec.n}
+        script_job = script_of_size(max(spec.n))
+        # A script without a process group needs neither the store nor NCCL.
+        has_limits = detailed and (script_job is None or script_job.connections)
+        failures = _find_failures(spec, cluster, projected[0]) if has_limits else []
         advice, together = (
             advise(spec, nominal[largest], prepare, simulators, progress)
             if spec.advice and detailed
             else ([], None)
         )
-    plans = []
-    for plan in spec.names:
-        by_size = {n: nominal[plan, n] for n in sizes}
-        plans += [
-            project_plan(spec, plan, n, by_size, sampled.get((plan, n)), validations.evidence)
-            for n in spec.n
-        ]
+    sampled: dict[PlanAndSize, PhaseFactors] = {}
+    plans, sensitivities = [], list[Sensitivity]()
+    for (plan, n), times in nominal.items():
+        if (factors := projections[plan].factors.get(n)) is not None:
+            if recorded is not None:  # a script may create some kinds of groups only in a large job
+                count = spec.draws + len(raised) * (n == max(spec.n))
+                factors = dict.fromkeys(times.phases, np.ones(count)) | factors
+            sampled[plan, n] = {phase: each[: spec.draws] for phase, each in factors.items()}
+            if n == max(spec.n) and raised and times.total_s:
+                of_raised = {phase: each[spec.draws :] for phase, each in factors.items()}
+                sensitivities += _sensitivities(plan, n, times, raised, of_raised)
+        plans.append(
+            project_plan(
+                spec, plan, n, projections[plan], sampled.get((plan, n)), validations.evidence
+            )
+        )
     first_run = make_run_spec(*largest, spec, cluster)
     script, script_warnings = None, list[RunWarning]()
     if recorded is not None:
@@ -192,7 +207,7 @@ def project(
             *failure_warnings(spec, failures),
             *script_warnings,
             *order_warnings,
-            *_extrapolation_warnings(plans),
+            *_extrapolation_warnings(nominal),
             *_warnings(spec, cluster, validations),
         ],
         fails=failures,
@@ -215,16 +230,13 @@ def project(
     )
 
 
-def _extrapolation_warnings(plans: Sequence[ProjectedPlan]) -> Iterator[RunWarning]:
-    """Warn once of each AllGather whose time was extrapolated."""
-    by_size = sorted(plans, key=lambda plan: plan.n)
-    for plan in {plan.name: plan for plan in by_size if plan.extrapolated_from}.values():
-        first, *_, last = plan.extrapolated_from
-        text = (
-            f"With {plan.n:,} ranks, the AllGather of {plan.name} has too many messages to "
-            f"simulate. Its time is extrapolated from {first:,} to {last:,} ranks. It lacks any "
-            "cost that appears only in larger jobs, such as a full accept queue."
-        )
+def _extrapolation_warnings(nominal: Mapping[PlanAndSize, Times]) -> Iterator[RunWarning]:
+    """Warn once of each design whose time was extrapolated."""
+    by_size = sorted(nominal.items(), key=lambda entry: entry[0][1])
+    largest = {plan: times for (plan, _), times in by_size if times.extrapolated_from}
+    for plan, times in largest.items():
+        text = describe_extrapolation(plan, times.extrapolated_from, times.unfinished)
+        text += " It lacks any cost that appears only in larger jobs."
         yield RunWarning(code="allgather-extrapolated", text=text)
 
 
@@ -242,138 +254,24 @@ def _explain_other_sizes(spec: ProjectSpec) -> Iterator[None]:
         raise
 
 
-def sampling_size(n: int, groups: Grouping) -> int:
-    """Return the number of ranks with which samples of the cluster's values are simulated for a
-    projection to `n` ranks.
-    """
-    if not groups:
-        return min(MAX_SAMPLED_RANKS, n)
-    layout = scalable_layout(groups)
-    if layout is None:  # groups from a file exist at one size only
-        return n
-    # A layout fits only multiples of `unit` ranks. Take as many as the limit allows, at least two.
-    replicas = max(2, MAX_SAMPLED_RANKS // layout.min_nranks)
-    return min(n, replicas * layout.min_nranks)
-
-
-def _sizes_for_growth(spec: ProjectSpec) -> list[int]:
-    """Return the requested sizes, and as many smaller ones as are needed to fit a complexity."""
-    largest = max(spec.n)
-    if (layout := scalable_layout(spec.groups)) is not None:
-        # A layout fits only multiples of `unit` ranks, so halve the number of such replicas.
-        replicas = (
-            largest // layout.min_nranks // 2**halvings for halvings in range(MIN_SIZES_TO_FIT)
+def _raise_each_value(spec: ProjectSpec, cluster: Cluster) -> dict[str, Cluster]:
+    """Return for each uncertain value the cluster in which it alone is a little higher."""
+    values = cluster.profile.values
+    return {
+        key: with_values(
+            cluster, {**values, key: value._replace(value=value.value * (1 + _VALUE_CHANGE))}
         )
-        return sorted({*spec.n, *(count * layout.min_nranks for count in replicas if count > 1)})
-    if spec.groups or projection_of(spec).recorder:  # a file has groups of one size
-        return sorted(spec.n)
-    # A rank alone on the last host slows a whole ring, so where --ranks-per-host is a
-    # pattern of unequal hosts, the added sizes are multiples of its period.
-    period = sum(spec.ranks_per_host) if isinstance(spec.ranks_per_host, tuple) else 1
-    sizes = {*spec.n, *(n - n % period for n in GROWTH_SIZES if period <= n < largest)}
-    # If these are too few, add halves of the largest size.
-    smaller = largest // 2
-    while len(sizes) < MIN_SIZES_TO_FIT and smaller > 1:
-        rounded_down = smaller - smaller % period
-        sizes.add(rounded_down or smaller)  # a size below one period stays as it is
-        smaller //= 2
-    return sorted(sizes)
+        for key, value in values.items()
+        if is_uncertain(key, value, has_batches=spec.workload.makes_own_calls)
+    }
 
 
-@dataclass(frozen=True)
-class _Simulations:
-    """The simulations that a projection needs."""
-
-    spec: ProjectSpec
-    cluster: Cluster
-    simulators: Simulators
-    progress: Callable[[str, float], None]
-    script_of_size: Callable[[int], ScriptJob | None]
-
-    def run(
-        self, sizes: Sequence[int], detailed: bool
-    ) -> tuple[dict[PlanAndSize, Times], dict[PlanAndSize, PhaseFactors], list[Sensitivity]]:
-        """Return the times of every plan at every size with the cluster's nominal values, how each
-        sample of its uncertain values changes the phases at the requested sizes, and the influence
-        of each such value if `detailed`.
-        """
-        spec, largest = self.spec, max(self.spec.n)
-        samples = sample_clusters(
-            self.cluster, spec.draws, spec.seed, spec.workload.makes_own_calls
-        )
-        raised = self._raise_each_value() if spec.draws and detailed else {}
-        # Large sizes take the factors of a smaller one, which is cheaper to simulate.
-        stand_ins = {n: sampling_size(n, spec.groups) for n in spec.n} if spec.draws else {}
-        clusters = {n: [self.cluster] for n in {*sizes, *stand_ins.values()}}
-        for n in set(stand_ins.values()):
-            clusters[n] += samples
-        if raised:
-            clusters[stand_ins[largest]] += raised.values()
-        results = self._simulate(clusters)
-        nominal = {(plan, n): times[0] for (plan, n), times in results.items() if n in sizes}
-        sampled = {}
-        sensitivities: list[Sensitivity] = []
-        for plan in spec.names:
-            for n, stand_in in stand_ins.items():
-                unchanged, *varied = results[plan, stand_in]
-                sampled[plan, n] = self._factors(nominal[plan, n], unchanged, varied[: spec.draws])
-                if n == largest and raised and nominal[plan, n].total_s:
-                    factors = self._factors(nominal[plan, n], unchanged, varied[spec.draws :])
-                    sensitivities += _sensitivities(plan, n, nominal[plan, n], raised, factors)
-        return nominal, sampled, sensitivities
-
-    def _factors(self, times: Times, unchanged: Times, varied: Sequence[Times]) -> PhaseFactors:
-        """Return the factors for the phases of `times`, from the runs at a smaller size."""
-        factors = phase_factors(unchanged, varied)
-        if projection_of(self.spec).recorder is None:
-            return factors
-        # A script may create some kinds of groups only in a large job.
-        return dict.fromkeys(times.phases, np.ones(len(varied))) | factors
-
-    def _raise_each_value(self) -> dict[str, Cluster]:
-        """Return for each uncertain value the cluster in which it alone is a little higher."""
-        values = self.cluster.profile.values
-        return {
-            key: with_values(
-                self.cluster,
-                {**values, key: value._replace(value=value.value * (1 + _VALUE_CHANGE))},
-            )
-            for key, value in values.items()
-            if is_uncertain(key, value, has_batches=self.spec.workload.makes_own_calls)
-        }
-
-    def failures(self, nominal: dict[PlanAndSize, Times]) -> list[Failure]:
-        """Return the ways in which the first plan fails. `nominal` has its times so far."""
-        spec, first = self.spec, self.spec.names[0]
-        by_size = {n: times for (plan, n), times in nominal.items() if plan == first}
-        if (script := self.script_of_size(max(spec.n))) is not None and not script.connections:
-            return []  # it needs neither the store nor NCCL
-        simulated_ranks = sum(by_size) + spec.draws * sampling_size(max(spec.n), spec.groups)
-        task_of_size = partial(make_task, first, spec=spec, cluster=self.cluster)
-        # Searching for the sizes may add a fifth to the ranks that are simulated anyway.
-        return find_failures(spec, self.cluster, by_size, task_of_size, simulated_ranks // 5)
-
-    def _simulate(self, clusters: Mapping[int, list[Cluster]]) -> dict[PlanAndSize, list[Times]]:
-        """Simulate every plan on the `clusters` of each size, and return the times in their order.
-
-        All runs form one batch with the largest first, so that the other cores simulate the samples
-        meanwhile.
-        """
-        runs = [(plan, n) for n in sorted(clusters, reverse=True) for plan in self.spec.names]
-        scripts = {n: self.script_of_size(n) for n in clusters}
-        tasks = [
-            make_task(plan, n, self.spec, cluster)._replace(script=scripts[n])
-            for plan, n in runs
-            for cluster in clusters[n]
-        ]
-        # Only the number of finished runs is known. They are taken to be the smallest.
-        ranks_done = np.cumsum([task.spec.nranks for task in reversed(tasks)])
-
-        def report_progress(tasks_done: int) -> None:
-            self.progress("simulating", float(ranks_done[tasks_done - 1] / ranks_done[-1]))
-
-        times = iter(self.simulators.simulate_all(tasks, report_progress))
-        return {(plan, n): [next(times) for _ in clusters[n]] for plan, n in runs}
+def _find_failures(spec: ProjectSpec, cluster: Cluster, first: Projection) -> list[Failure]:
+    """Return the ways in which the first plan fails."""
+    simulated_ranks = sum(first.by_size) + spec.draws * sampling_size(max(spec.n), spec.groups)
+    task_of_size = partial(make_task, spec.names[0], spec=spec, cluster=cluster)
+    # Searching for the sizes may add a fifth to the ranks that are simulated anyway.
+    return find_failures(spec, cluster, first.by_size, task_of_size, simulated_ranks // 5)
 
 
 def _sensitivities(

@@ -91,10 +91,12 @@ class ProjectedPlan(msgspec.Struct, frozen=True, kw_only=True):
     """For a formation with an AllGather, the AllGather's own time: how long a rank needs for it
     on average, from when the last rank begins it.
     """
-    extrapolated_from: list[int] = []
-    """If the AllGather has too many messages to simulate, the sizes from which its time was
-    extrapolated.
+    computing_s: float = 0.0
+    """The part of `total_s` in which the job waits for what your formation or AllGather computes.
+    It is measured on this machine.
     """
+    extrapolated_from: list[int] = []
+    """If this size was too large to run, the sizes from which its time was extrapolated."""
 
 
 class SpeedUp(msgspec.Struct, frozen=True, kw_only=True):

@@ -18,11 +18,12 @@ from emucoll.harness.runtime.script.result import (
 )
 from emucoll.harness.runtime.script.run import record
 from emucoll.harness.runtime.simulation.script_job import Connection, ScriptJob
-from emucoll.harness.runtime.simulation.times import Task, Times
-from emucoll.harness.scaling.project.spec import SCRIPT_FIELDS, ProjectSpec, assign_hosts
+from emucoll.harness.runtime.simulation.tasks import Task, Times
+from emucoll.harness.scaling.project.spec import SCRIPT_FIELDS, ProjectSpec
 from emucoll.harness.spec.groups import Axis, Mesh
 from emucoll.harness.spec.options.run import complete_spec
 from emucoll.harness.spec.profiles.clusters import Cluster
+from emucoll.harness.spec.profiles.placement import assign_hosts
 from emucoll.harness.spec.run import Spec
 
 _MAX_GLOO_SIZE = 128

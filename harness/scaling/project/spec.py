@@ -1,21 +1,17 @@
-"""The specification of `emucoll project`, and the placement of its ranks on hosts."""
-
-import math
-import os
-from pathlib import Path
+"""The specification of `emucoll project`."""
 
 import msgspec
-import numpy as np
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.runtime.simulation.tasks import DEADLINE_S
 from emucoll.harness.spec.groups import Callers, GroupInit, StoreBarrier
 from emucoll.harness.spec.layouts import Grouping
 from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.plan_file import load_plan
-from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, sequential_hosts
-from emucoll.harness.spec.profiles.rank_order import describe_surplus, read_rank_order
+from emucoll.harness.spec.profiles.placement import NAMED_ORDERS
+from emucoll.harness.spec.profiles.rank_order import describe_surplus
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import INT_MAX, MAX_CHANNELS, Spec
 from emucoll.harness.spec.run import check as check_run
@@ -25,10 +21,9 @@ from emucoll.harness.spec.workloads import workload_type
 from emucoll.hosts import RanksPerHost
 from emucoll.plans.steps import Plan
 
-NAMED_ORDERS = ("host", "rack", "random")
-"""The rank orders that have a name. `assign_hosts` explains them."""
 MAX_SIZES, MAX_DRAWS = 32, 10_000
 """The largest accepted numbers of sizes and of samples (--draws)."""
+MIN_BUDGET_S = 1.0
 SCRIPT_FIELDS = ("script", "script_args", "until", "real_ranks", "deadline_s")
 _RUN_DEFAULTS = Spec(nranks=1)
 
@@ -89,6 +84,8 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     real_ranks: tuple[int, ...] = ()
     deadline_s: float | None = None
     """The time limit for each run of the script. None: as in a run."""
+    budget_s: float | None = None
+    """The CPU time for the run of each size of your own algorithm. None: the default."""
 
     @property
     def workload(self) -> type[Workload]:
@@ -135,6 +132,7 @@ def check(spec: ProjectSpec) -> None:
         )
     check_sampling(spec.n, spec.draws, spec.seed)
     check_range("--channels", spec.channels, 1, MAX_CHANNELS)
+    check_budget(spec.budget_s)
     for plan in spec.plan:
         check_known_name("plan", plan)
         load_plan(plan)  # raises if a user's own plan cannot be loaded
@@ -167,39 +165,16 @@ def check_sampling(sizes: tuple[int, ...], draws: int, seed: int, min_ranks: int
     check_range("--seed", seed, 0, 2**63 - 1)
 
 
+def check_budget(budget_s: float | None) -> None:
+    """Raise UsageError for a --budget in which no run could even start."""
+    if budget_s is not None and not MIN_BUDGET_S <= budget_s <= DEADLINE_S:
+        raise UsageError(f"--budget is {budget_s:g}s: expected at least {MIN_BUDGET_S:g}s")
+
+
 def check_range(name: str, value: int | None, low: int, high: int) -> None:
     """Raise UsageError if the option `name` has a value outside of `low` to `high`."""
     if value is not None and not low <= value <= high:
         raise UsageError(f"{name} is {value}: expected {low} to {high}")
-
-
-def assign_hosts(
-    order: str, nranks: int, cluster: Cluster, seed: int, ranks_per_host: RanksPerHost | None = None
-) -> Hosts:
-    """Return the host of each rank.
-
-    `host` fills one host after another. `rack` deals the ranks of each rack to its hosts in turns.
-    `random` shuffles the ranks over all hosts in use. A file names the host of each rank. Raises
-    UsageError.
-    """
-    per_host = cluster.gpus_per_host
-    sequential = sequential_hosts(nranks, ranks_per_host or per_host)
-    if order == "host":
-        return sequential
-    # `rack` and files assume the cluster's own number of ranks per host; `random` only shuffles.
-    if ranks_per_host not in (None, per_host) and order != "random":
-        raise UsageError(
-            f"--rank-order {order} cannot be combined with --ranks-per-host, because it decides "
-            "itself which ranks share a host"
-        )
-    if order == "rack":
-        return _round_robin_hosts(nranks, per_host, cluster.hosts_per_rack)
-    if order == "random":
-        return np.random.default_rng(seed).permutation(sequential)
-    looks_like_file = "/" in order or Path(order).suffix or os.path.isfile(order)
-    if not looks_like_file:
-        raise UsageError(f"--rank-order {order}: expected {', '.join(NAMED_ORDERS)} or a file")
-    return read_rank_order(order, nranks, cluster)
 
 
 def rank_order_warnings(spec: ProjectSpec) -> list[RunWarning]:
@@ -210,21 +185,3 @@ def rank_order_warnings(spec: ProjectSpec) -> list[RunWarning]:
         None if spec.rank_order in NAMED_ORDERS else describe_surplus(spec.rank_order, max(spec.n))
     )
     return [] if text is None else [RunWarning(code="rank-order", text=text)]
-
-
-def _round_robin_hosts(nranks: int, per_host: int, hosts_per_rack: int) -> Hosts:
-    """Return the host of each rank if the ranks of each rack are dealt to its hosts in turn. Raises
-    UsageError if the cluster has no racks.
-    """
-    if hosts_per_rack == 1:
-        raise UsageError(
-            "--rank-order rack: the cluster has no racks. Set hosts_per_rack in its file."
-        )
-    hosts = []
-    ranks_per_rack = per_host * hosts_per_rack
-    for first_rank in range(0, nranks, ranks_per_rack):
-        rack_ranks = min(nranks - first_rank, ranks_per_rack)  # the last rack may not be full
-        rack_hosts = math.ceil(rack_ranks / per_host)
-        first_host = first_rank // per_host
-        hosts.append(first_host + np.arange(rack_ranks, dtype=np.int64) % rack_hosts)
-    return np.concatenate(hosts)

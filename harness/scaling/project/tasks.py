@@ -1,31 +1,24 @@
 """Turns the options of a projection into the simulation of one plan at one size."""
 
-import math
 from dataclasses import replace
 
 import msgspec
 
-from emucoll.collectives.dry_run import MAX_MESSAGES
-from emucoll.harness.runtime.simulation.times import DEADLINE_S, Task, make_setting
+from emucoll.harness.runtime.simulation.tasks import DEADLINE_S, Task, make_setting
 from emucoll.harness.runtime.validation import check_group_options, check_root_count, validate_run
-from emucoll.harness.scaling.project.extrapolation import (
-    MAX_SAMPLE_MESSAGES,
-    has_too_many_messages,
-    sizes_to_extrapolate_from,
-)
+from emucoll.harness.scaling.estimate.question import roots_at_size, skew_at_size
 from emucoll.harness.scaling.project.spec import (
     ProjectSpec,
-    assign_hosts,
 )
 from emucoll.harness.spec.calibrated import cluster_defaults
 from emucoll.harness.spec.group_plan import default_group_init
 from emucoll.harness.spec.layouts import Layout, make_group_kinds, scalable_layout
 from emucoll.harness.spec.plan_file import content_of, load_plan
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
+from emucoll.harness.spec.profiles.placement import assign_hosts
 from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.run import check as check_run
-from emucoll.harness.spec.skew import LateRanks, StartSkew
 
 
 def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
@@ -47,7 +40,7 @@ def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spe
     calibrated = cluster_defaults(cluster, algorithms.plan, n)
     roots, skew = spec.roots, spec.start_skew
     if n not in spec.n:
-        roots, skew = roots_at_size(spec, n), skew_at_size(spec, n)
+        roots, skew = roots_at_size(roots, max(spec.n), n), skew_at_size(skew, n)
     return msgspec.structs.replace(
         algorithms,
         roots=roots,
@@ -72,20 +65,6 @@ def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spe
     )
 
 
-def roots_at_size(spec: ProjectSpec, n: int) -> int | None:
-    """Return `--roots` for `n` ranks, with as many ranks per root as at the largest size."""
-    return None if spec.roots is None else math.ceil(spec.roots * n / max(spec.n))
-
-
-def skew_at_size(spec: ProjectSpec, n: int) -> StartSkew | None:
-    """Return `--start-skew` for `n` ranks, which may be too few to include the late ones."""
-    if not isinstance(spec.start_skew, LateRanks):
-        return spec.start_skew
-    # As with the skew of a cluster, ranks wrap around. If two collide, the longer delay is kept.
-    by_delay = sorted(spec.start_skew.late_s.items(), key=lambda entry: entry[1])
-    return LateRanks(late_s={rank % n: late_s for rank, late_s in by_delay})
-
-
 def make_task(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Task:
     """Return the simulation of `plan` with `n` ranks on `cluster`, placed as `spec` asks. No
     limit ends it: `find_failures` compares its times with them.
@@ -94,18 +73,7 @@ def make_task(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Task:
     setting = make_setting(cluster, hosts)
     setting = replace(setting, limits=replace(setting.limits, never_gives_up=True))
     run = make_run_spec(plan, n, spec, cluster)
-    return Task(run, setting, extrapolate_from=_stand_in_sizes(plan, run, spec, cluster))
-
-
-def _stand_in_sizes(plan: str, run: Spec, spec: ProjectSpec, cluster: Cluster) -> tuple[int, ...]:
-    """Return the sizes from which the run's AllGather is extrapolated; none if it is simulated."""
-    if plan not in spec.pairs:
-        return ()
-    if not has_too_many_messages(make_run_spec(plan, max(spec.n), spec, cluster)):
-        return ()
-    # The sizes that only serve the growth and the interval are not worth minutes either.
-    limit = MAX_MESSAGES if run.nranks in spec.n else MAX_SAMPLE_MESSAGES
-    return sizes_to_extrapolate_from(run) if has_too_many_messages(run, limit) else ()
+    return Task(run, setting, rank_order=spec.rank_order, budget_s=spec.budget_s)
 
 
 def check_runs(spec: ProjectSpec, cluster: Cluster) -> None:

@@ -22,6 +22,10 @@ _NEAR_LIMIT = 4
 ERROR_ON_CLUSTERS = "a factor of 2 or more"
 """By how much the model misses most of the real times of `emucoll validate --published`."""
 _MAX_ALLGATHERS_NAMED = 4
+_FITTED_RATIO = 1.25
+"""An extrapolated AllGather has the time of its slowest rank, and a simulated one the mean."""
+NOTABLE_SHARE = 0.01
+"""The share of a total below which a part of it is not worth a sentence."""
 
 
 def verdict(result: ProjectResult) -> list[Statement]:
@@ -82,6 +86,10 @@ def _describe_time(result: ProjectResult, plan: ProjectedPlan, fails: bool) -> s
         share = longest.seconds / plan.total_s
         text += f", and spends {share:.0%} of that time in the phase {longest.name}"
     text += "."
+    if plan.computing_s > NOTABLE_SHARE * plan.total_s:
+        text += (
+            f" Your code computes for {format_duration(plan.computing_s)} of it (measured here)."
+        )
     rivals = [other for other in result.plans if other.n == plan.n and other is not plan]
     if rivals and plan.total_s and not _differ_only_in_allgather([plan, *rivals]):
         best = min(rivals, key=lambda other: other.total_s)
@@ -126,7 +134,10 @@ def _compare_allgathers(result: ProjectResult, main: ProjectedPlan) -> list[Stat
     text = f"Once the last rank has begun it, {join_words(times[:_MAX_ALLGATHERS_NAMED])}."
     if len(fastest) > 1:
         ratio = float(f"{own_s[fastest[1]] / own_s[fastest[0]]:.3g}")
-        text += f" {fastest[0]} is {ratio:,g} times as fast as {fastest[1]}."
+        if ratio < _FITTED_RATIO and any(plan.extrapolated_from for plan in result.plans):
+            text += " The first two are as fast as each other, as far as an extrapolation can tell."
+        else:
+            text += f" {fastest[0]} is {ratio:,g} times as fast as {fastest[1]}."
         text += " The totals can differ by less, since an AllGather overlaps with the formation."
     return [Statement("gather", text), *labelled("why", explain_two_way_rings(own_s))]
 

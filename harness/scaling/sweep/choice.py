@@ -4,10 +4,15 @@ import math
 from collections.abc import Iterator, Sequence
 
 from emucoll.formation.lookup import LARGE_SHARE_OF_LOOKUP, PROVIDE_ADDRESSES
-from emucoll.harness.formatting import format_duration, join_words, pluralize
+from emucoll.harness.formatting import as_sentence, format_duration, join_words, pluralize
 from emucoll.harness.report.model import Row, Statement, Table, labelled
 from emucoll.harness.results.schema import MIN_RATIO
-from emucoll.harness.scaling.project.verdict import ERROR_ON_CLUSTERS, explain_two_way_rings
+from emucoll.harness.scaling.estimate.wording import describe_extrapolation
+from emucoll.harness.scaling.project.verdict import (
+    ERROR_ON_CLUSTERS,
+    NOTABLE_SHARE,
+    explain_two_way_rings,
+)
 from emucoll.harness.scaling.sweep.comparisons import (
     Comparison,
     Winner,
@@ -40,7 +45,8 @@ def describe_choice(
     for comparison in comparisons:
         if len(comparison.standings) > 1:
             winners = [_describe_winner(winner, comparison) for winner in find_winners(comparison)]
-            leads += [*winners, _describe_lead(comparison.standings, has_winner=bool(winners))]
+            lead = _describe_quickest_allgather(comparison)
+            leads += [*winners, lead or _describe_lead(comparison.standings, bool(winners))]
         times += _describe_leaders(comparison.standings)
     if leads and any(standing.kind == "measured" for standing in ranking):
         leads.append("Times on this machine name no winner for a cluster.")
@@ -87,25 +93,61 @@ def _describe_leaders(comparison: Sequence[Standing]) -> Iterator[str]:
         if standing.formation_s and MIN_RATIO["time"] * standing.formation_s < least_s:
             described.append(standing)
     yield from filter(None, map(_describe_parts, described))
-    alone_s = {row.of: row.allgather_s for row in working if row.allgather_s is not None}
-    if working and working[0].of in alone_s:
-        quickest = min(alone_s, key=alone_s.__getitem__)
-        tied_s = [alone_s[row.of] for row in working if row.is_best and row.of in alone_s]
-        if MIN_RATIO["time"] * alone_s[quickest] < max(tied_s, default=alone_s[working[0].of]):
-            seconds = format_duration(alone_s[quickest])
-            yield f"The AllGather alone is quickest in {quickest}, with a mean of {seconds}."
+    allgather_s = {row.of: parts[-1] for row in working if (parts := split_time(row))}
+    if working and working[0].of in allgather_s:
+        quickest = min(allgather_s, key=allgather_s.__getitem__)
+        if MIN_RATIO["time"] * allgather_s[quickest] < allgather_s[working[0].of]:
+            seconds = format_duration(allgather_s[quickest])
+            yield f"The AllGather alone is quickest in {quickest}, where it adds {seconds}."
+
+
+def _describe_quickest_allgather(comparison: Comparison) -> str | None:
+    """Say which AllGather leads, if nothing else sets the first two combinations apart."""
+    first, second = comparison.standings[:2]
+    parts = split_time(first), split_time(second)
+    if not comparison.specs or parts[0] is None or parts[1] is None or second.failure:
+        return None
+    specs = comparison.specs[first.of], comparison.specs[second.of]
+    (*shared_s, first_s), (*other_shared_s, second_s) = parts[0], parts[1]
+    is_rest_equal = math.isclose(sum(shared_s), sum(other_shared_s), rel_tol=2 * NOTABLE_SHARE)
+    if specs[0].formation != specs[1].formation or specs[0].allgather == specs[1].allgather:
+        return None
+    if not is_rest_equal or first_s > second_s:
+        return None
+    how = "extrapolated" if first.extrapolated_from or second.extrapolated_from else "projected"
+    text = f"Choose {first.of}."
+    if second.is_best:
+        best = [standing.of for standing in comparison.standings if standing.is_best]
+        text = f"There is no clear winner. {join_words(best)} are within the model's uncertainty."
+    elif any(row.seconds is None and not row.failure for row in comparison.standings):
+        text = f"Of those that were ranked, {first.of} leads."
+    text += (
+        f" At {pluralize(first.nranks, 'rank')}, {specs[0].allgather} adds "
+        f"{format_duration(first_s)}, and {specs[1].allgather} {format_duration(second_s)} ({how})."
+    )
+    if first.quicker_share is not None:
+        text += f" The first is quicker on {first.quicker_share:.0%} of the cluster's samples."
+    share = (second_s - first_s) / (first.seconds or math.inf)
+    change = f"{share:.0%}" if share >= NOTABLE_SHARE else f"less than {NOTABLE_SHARE:.0%}"
+    return (
+        f"{text} Both first need {format_duration(sum(shared_s))} for the formation and the "
+        f"addresses, so this choice changes the total by {change}."
+    )
 
 
 def _describe_parts(standing: Standing) -> str | None:
-    """Say where the projected time of a formation with an AllGather goes."""
+    """Say where the projected time of a combination goes."""
+    computing = format_duration(standing.computing_s or 0.0)
+    is_computing = (standing.computing_s or 0.0) > NOTABLE_SHARE * (standing.seconds or math.inf)
     if (parts_s := split_time(standing)) is None:
-        return None
+        return f"{standing.of} computes for {computing} (measured here)." if is_computing else None
     formation_s, lookup_s, rest_s = parts_s
     parts = [f"{format_duration(formation_s)} to form the ring"]
     if lookup_s:
         parts.append(f"{format_duration(lookup_s)} to look up addresses")
     parts.append(f"{format_duration(rest_s)} more for the AllGather")
-    return f"{standing.of} takes {join_words(parts)}."
+    text = f"{standing.of} takes {join_words(parts)}."
+    return f"{text} That includes {computing} of computation." if is_computing else text
 
 
 def split_time(standing: Standing) -> tuple[float, float, float] | None:
@@ -131,13 +173,10 @@ def _describe_lookup(comparisons: Sequence[Comparison]) -> Iterator[str]:
 
 
 def _describe_unfinished(standing: Standing) -> str:
+    why = as_sentence(standing.unfinished or "")  # up to 0.9.0, a sweep has stored only a clause
     if standing.seconds is None:
-        return f"{standing.of} is not ranked: {standing.unfinished}."
-    first, *_, last = standing.extrapolated_from
-    return (
-        f"The time of {standing.of} is extrapolated from {first:,} to {last:,} ranks, because "
-        f"{standing.unfinished}."
-    )
+        return f"{standing.of} is not ranked. {why}"
+    return describe_extrapolation(standing.of, standing.extrapolated_from, why)
 
 
 def explain_ranking(result: SweepResult, spec: SweepSpec) -> list[Statement]:
@@ -158,8 +197,8 @@ def explain_ranking(result: SweepResult, spec: SweepSpec) -> list[Statement]:
     if others and any(is_ring.values()):
         reasons.append(
             f"With {join_words(others)}, ranks must first get the addresses of their peers, which "
-            "a ring does not need. The projected time includes that, but the time of the AllGather "
-            "alone does not."
+            "a ring does not need. The projected time includes that, but the time that the "
+            "AllGather adds does not."
         )
     return labelled("why", reasons)
 
@@ -180,8 +219,10 @@ def describe_target(
             f"The projected times come from a model of {join_words(target.clusters)}. On real "
             f"clusters, the model has missed most published times by {ERROR_ON_CLUSTERS}."
         )
-        if any(workload_of(run).user_modules for run in spec.runs):
-            text += " They leave out what your code computes, which `emucoll profile` measures."
+        if any(standing.computing_s for standing in result.ranking):
+            text += " What your code computes was measured on this machine."
+        if any(run.plan and workload_of(run).user_modules for run in spec.runs):
+            text += " Of your own plan, only the computation that it declares is included."
         if flags := list(_flags_left_out(spec)):
             text += f" Unlike the runs, the projection is without {join_words(flags)}."
         if target.commands:
@@ -271,10 +312,14 @@ def _ranking_table(comparison: Comparison, by_runs: Sequence[Standing]) -> Table
     ranking = comparison.standings
     by_runs = [standing for standing in by_runs if standing.comparison == ranking[0].comparison]
     head = ["combination", "time"]
-    has_allgathers = any(standing.allgather_s is not None for standing in ranking)
+    has_allgathers = any(map(split_time, ranking))
+    computes = any(
+        (row.computing_s or 0.0) > NOTABLE_SHARE * (row.seconds or 0.0) for row in ranking
+    )
     if by_runs:
         head = ["combination", "projected\ntime", "90%\ninterval"]
-        head += ["AllGather\nalone"] if has_allgathers else []
+        head += ["AllGather\nadds"] if has_allgathers else []
+        head += ["your code\ncomputes"] if computes else []
         what, _, size = describe_times(by_runs).removeprefix("the ").partition(" at ")
         head.append(f"{what}\nat {size}" if size else f"{what}\nof the runs")
     of_runs = {standing.of: standing for standing in by_runs}
@@ -283,7 +328,9 @@ def _ranking_table(comparison: Comparison, by_runs: Sequence[Standing]) -> Table
         row = [f"{_place(standing, index)} {name}", format_time(standing, ranking)]
         if by_runs:
             row.append(_format_durations(standing.low_s, standing.high_s))
-            row += [_format_durations(standing.allgather_s)] if has_allgathers else []
+            allgather_s = (split_time(standing) or (None,))[-1]
+            row += [_format_durations(allgather_s)] if has_allgathers else []
+            row += [_format_durations(standing.computing_s or None)] if computes else []
             row.append(format_time(of_runs[standing.of], by_runs))
         rows.append(row)
     return Table(head, rows)

@@ -1,7 +1,7 @@
 """Puts the combinations of a sweep in order, and decides which of them are the best.
 
 A combination is a series of runs that differ only in their number of ranks. Nothing is simulated
-here: `target.py` replaces the times of the runs with projected ones where it can.
+here: `projected.py` replaces the times of the runs with projected ones where it can.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -30,14 +30,19 @@ reason to choose them.
 """
 
 
-def rank(standings: Iterable[Standing], is_close: IsClose) -> list[Standing]:
+def rank(
+    standings: Iterable[Standing],
+    is_close: IsClose,
+    seconds_of: Callable[[Standing], float] = lambda standing: standing.seconds or 0.0,
+) -> list[Standing]:
     """Return the combinations of each comparison, the fastest first and the failing ones last,
     with `is_best` and `faster_than` set.
     """
 
     def order(standing: Standing) -> tuple[int, bool, bool, int, float]:
-        fails, seconds = standing.failure is not None, standing.seconds
-        return standing.comparison, fails, seconds is None, -standing.nranks, seconds or 0.0
+        fails, lacks_time = standing.failure is not None, standing.seconds is None
+        seconds = 0.0 if lacks_time else seconds_of(standing)
+        return standing.comparison, fails, lacks_time, -standing.nranks, seconds
 
     ordered = sorted(standings, key=order)
     ranking = {standing.of: standing for standing in ordered}

@@ -65,6 +65,8 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     """
     faster_than: list[str] = []
     """The working combinations of its comparison that are slower by more than a close call."""
+    quicker_share: float | None = None
+    """The share of the cluster's samples on which it is quicker than the next of its comparison."""
     failure: str | None = None
     """Why the combination is ruled out: a run has failed, or the job would fail at the target."""
     kind: Kind | None = None
@@ -79,6 +81,8 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     """The lower end of the projection's 90 % interval, or else the fastest repeat."""
     high_s: float | None = None
     """The upper end of that interval, or else the slowest repeat."""
+    computing_s: float | None = None
+    """The part of the projected time in which the job waits for your code's own computation."""
     allgather_s: float | None = None
     """The ranks' mean projected time in the AllGather, from when the last rank begins it."""
     formation_s: float | None = None
@@ -90,10 +94,10 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     unfinished: str | None = None
     """Why the target was not simulated to its end. The times are then extrapolated, or missing."""
     extrapolated_from: list[int] = []
-    """The sizes from which the time of the AllGather and of its lookup was extrapolated."""
+    """The sizes from which the times were extrapolated."""
     counts: dict[str, int] = {}
     """What all ranks of the target do, such as `allgather.messages`, `formation.bytes` or
-    `program.requests`. Built-in formations and extrapolated AllGathers have no counts.
+    `program.requests`. Built-in formations and extrapolated designs have no counts.
     """
 
 

@@ -10,17 +10,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from emucoll.errors import EmucollError, OverLimit, UsageError
+from emucoll.errors import EmucollError, UsageError
 from emucoll.harness.formatting import as_sentence
-from emucoll.harness.results.schema import MIN_RATIO
 from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.project.command_lines import project_command
-from emucoll.harness.scaling.project.estimates import Estimate, estimate_all
 from emucoll.harness.scaling.project.spec import ProjectSpec, check_range
-from emucoll.harness.scaling.project.uncertainty import quantile_interval
-from emucoll.harness.scaling.project.verdict import describe_remedy
 from emucoll.harness.scaling.project.workloads import PROJECTIONS
-from emucoll.harness.scaling.sweep.ranking import rank
+from emucoll.harness.scaling.sweep.projected import project_all, rank_projected
 from emucoll.harness.scaling.sweep.schema import Standing, Target
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_combinations
 from emucoll.harness.scaling.sweep.workloads import sweep_of
@@ -41,7 +37,7 @@ _PROJECTED_OPTIONS = (
     *("used_groups", "script_args", "until"),
 )
 """The options that `project` shares with a run, apart from the workload, groups and cluster."""
-_PROGRAM_OPTIONS = ("ranks_per_host", "start_skew", "seed", "charge_cpu")
+_PROGRAM_OPTIONS = ("ranks_per_host", "start_skew", "seed")
 _PROFILED_OPTIONS = ("allgather", "record_bytes", "roots", "ranks_per_host", "seed")
 
 
@@ -90,27 +86,24 @@ def decide(
         for name, run in working.items()
         if type(workload_of(run)) in PROJECTIONS
     }
-    ranking, stopped = list(by_runs), set[str]()
+    ranking = list(by_runs)
     reason = _why_unwanted(spec) or _why_impossible(working, jobs)
     if reason is None:
         budget_s = spec.budget_s or DEFAULT_BUDGET_S
-        at_target = [
-            jobs.get(name) or _program_of(run, nranks, _cluster_of(run, spec))
+        at_target = {
+            name: jobs.get(name) or _program_of(run, nranks, _cluster_of(run, spec))
             for name, run in working.items()
-        ]
+        }
+        sizes = tuple(sorted({run.nranks for run in spec.runs}))
         try:
-            estimates = dict(zip(working, estimate_all(at_target, budget_s, progress), strict=True))
-            stopped = {name for name, estimate in estimates.items() if estimate.times.stopped}
-            ranking = _rank_estimates(by_runs, estimates, nranks)
+            ranking = rank_projected(
+                by_runs, project_all(at_target, sizes, budget_s, progress), nranks
+            )
         except EmucollError as error:  # the runs are still worth reporting
             reason = as_sentence(f"The projection failed: {error}")
     # The best comes first, because `project` gives advice for the first that it is given.
-    # One that fails there, or does not finish, would keep it from showing the others.
-    shown = [
-        row.of
-        for row in ranking
-        if reason is not None or (row.seconds is not None and row.of not in stopped)
-    ]
+    # One that fails there, or has no figure, would keep it from showing the others.
+    shown = [row.of for row in ranking if reason is not None or row.seconds is not None]
     commands = _project_commands(jobs[name] for name in shown if name in jobs)
     for name, run in working.items():
         if name not in jobs:
@@ -149,74 +142,6 @@ def _why_unwanted(spec: SweepSpec) -> str | None:
     if len(list_combinations(spec)) == 1 and spec.target is None:
         return "There is only one combination. To project it, add --resume --project."
     return None
-
-
-def _rank_estimates(
-    by_runs: Sequence[Standing], estimates: Mapping[str, Estimate], nranks: int
-) -> list[Standing]:
-    """Return the ranking by projected times. A combination whose runs have failed has none."""
-    standings = []
-    for old in by_runs:
-        standing = Standing(of=old.of, comparison=old.comparison, kind="projected", nranks=nranks)
-        if old.of in estimates:
-            standings.append(_with_estimate(standing, estimates[old.of]))
-        else:
-            standings.append(replace(standing, failure=old.failure))
-    return rank(standings, lambda first, other: is_close(estimates[first.of], estimates[other.of]))
-
-
-def _with_estimate(standing: Standing, estimate: Estimate) -> Standing:
-    times, size = estimate.times, f"{standing.nranks:,} ranks"
-    if times.error is not None:
-        return replace(standing, failure=times.error.removesuffix("."))
-    if times.stopped:
-        stop = OverLimit(*times.stopped)
-        unfinished = f"its simulation of {size} {stop.need}"
-        advice = [stop.advice] if stop.line or stop.limit == stop.MEMORY else []
-        if stop.limit in (stop.CPU, stop.PACE):
-            advice.append("To wait longer, raise --budget.")
-        standing = replace(
-            standing, unfinished=". ".join([unfinished, " ".join(advice)]).rstrip(". ")
-        )
-    elif times.extrapolated_from or times.has_failed:
-        why = f"{size} send too many messages, or too many separate ranges of blocks, to simulate"
-        standing = replace(standing, unfinished=why)
-    if times.has_failed:
-        return standing
-    if estimate.failures:
-        first = estimate.failures[0]
-        failure = f"at {size}, {first.what}. {describe_remedy(first)}"
-        standing = replace(standing, failure=failure.removesuffix("."))
-    low_s, high_s = (
-        quantile_interval(estimate.sampled_s) if len(estimate.sampled_s) else (None, None)
-    )
-    return replace(
-        standing,
-        seconds=times.total_s,
-        low_s=low_s,
-        high_s=high_s,
-        formation_s=times.formation_s,
-        lookup_s=times.lookup_s,
-        has_store_lookup=times.has_store_lookup,
-        allgather_s=times.allgather_s,
-        extrapolated_from=list(times.extrapolated_from),
-        counts=dict(times.counts),
-    )
-
-
-def is_close(fastest: Estimate, other: Estimate) -> bool:
-    """Return whether the lead of the fastest job may be less than the model's own error.
-
-    Both were simulated on the same samples of the cluster, so their times are compared sample by
-    sample. Their intervals can overlap even if one job is much faster on every such cluster.
-    Without samples, or for an extrapolated time, the threshold is that of `emucoll compare`.
-    """
-    error = max(fastest.held_out_error, other.held_out_error)
-    is_simulated = not (fastest.times.extrapolated_from or other.times.extrapolated_from)
-    if not (is_simulated and len(fastest.sampled_s) and len(other.sampled_s)):
-        return other.times.total_s <= max(1 + error, MIN_RATIO["time"]) * fastest.times.total_s
-    least_lead_s, _ = quantile_interval(other.sampled_s - (1 + error) * fastest.sampled_s)
-    return least_lead_s <= 0
 
 
 def _cluster_of(run: Spec, spec: SweepSpec) -> str:

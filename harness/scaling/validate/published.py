@@ -20,8 +20,14 @@ sample.
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
-from emucoll.harness.runtime.simulation.times import Times
-from emucoll.harness.scaling.project.projection import MAX_SAMPLED_RANKS
+from emucoll.harness.runtime.simulation.tasks import Times
+from emucoll.harness.scaling.estimate.projection.designs import MAX_SAMPLED_RANKS
+from emucoll.harness.scaling.estimate.projection.simulators import Simulators, simulate
+from emucoll.harness.scaling.estimate.projection.uncertainty import (
+    exclusive_times,
+    quantile_interval,
+    sample_clusters,
+)
 from emucoll.harness.scaling.project.published import (
     PLAN_BY_SYSTEM,
     PREDICTED_BOOTSTRAP,
@@ -33,14 +39,8 @@ from emucoll.harness.scaling.project.published import (
     TIMING_LINE_RANKS,
     published_values,
 )
-from emucoll.harness.scaling.project.simulate import Simulators, simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.tasks import make_task
-from emucoll.harness.scaling.project.uncertainty import (
-    exclusive_times,
-    quantile_interval,
-    sample_clusters,
-)
 from emucoll.harness.scaling.validate_schema import PublishedPhase, PublishedRatio, PublishedRow
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.profiles.loader import Value
@@ -237,14 +237,14 @@ def _simulate_totals(
     largest_first = sorted(PUBLISHED_SIZES, reverse=True)
     times = simulators.simulate_all(
         [make_task(plan, n, spec, cluster) for n in largest_first],
-        lambda count: progress(f"simulating {plan}", count / len(PUBLISHED_SIZES) / 2),
+        lambda share: progress(f"simulating {plan}", share / 2),
     )
     at_size = dict(zip(largest_first, times, strict=True))
     # The second half is a small size, with the nominal values first and then with each sample.
     clusters = [cluster, *sample_clusters(cluster, SAMPLES, spec.seed)]
     small_runs = simulators.simulate_all(
         [make_task(plan, MAX_SAMPLED_RANKS, spec, variant) for variant in clusters],
-        lambda count: progress(f"sampling {plan}", 0.5 + count / len(clusters) / 2),
+        lambda share: progress(f"sampling {plan}", 0.5 + share / 2),
     )
     nominal, *sampled = (
         {n: scaled_total_s(at_size[n], base=small_runs[0], changed=run) for n in PUBLISHED_SIZES}

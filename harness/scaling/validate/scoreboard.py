@@ -14,6 +14,7 @@ import msgspec
 
 from emucoll.harness.results.phases import NCCL_INIT_PHASES
 from emucoll.harness.runtime.simulation.cluster import local_work_seconds
+from emucoll.harness.scaling.estimate.projection.simulators import simulate
 from emucoll.harness.scaling.gallery import store_patterns
 from emucoll.harness.scaling.gallery.schema import GallerySpec
 from emucoll.harness.scaling.gallery.stories import STORIES
@@ -25,7 +26,6 @@ from emucoll.harness.scaling.project.published import (
     TOLERANCE,
     published_values,
 )
-from emucoll.harness.scaling.project.simulate import simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.tasks import make_task
 from emucoll.harness.scaling.validate.published import CLUSTER

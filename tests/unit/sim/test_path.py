@@ -9,7 +9,7 @@ import pytest
 
 from emucoll.formation import FORMATIONS
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.runtime.simulation.times import make_setting
+from emucoll.harness.runtime.simulation.tasks import make_setting
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.tasks import make_run_spec
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.runtime.simulation.times import DEADLINE_S, make_setting
+from emucoll.harness.runtime.simulation.tasks import DEADLINE_S, make_setting
 from emucoll.harness.runtime.state_machine import Interruption
 from emucoll.harness.scaling.calibrate.logs.job import LoggedInit
 from emucoll.harness.scaling.calibrate.logs.skew import arrivals_s

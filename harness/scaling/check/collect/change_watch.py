@@ -12,6 +12,7 @@ from emucoll.harness.scaling.check.checkouts.diff import (
 from emucoll.harness.scaling.check.checkouts.worktrees import SideBySide
 from emucoll.harness.scaling.check.collect.change import Change
 from emucoll.harness.scaling.check.collect.kept_results import job_variables
+from emucoll.harness.scaling.check.collect.renames import differ_only_in_names
 from emucoll.harness.scaling.check.collect.used_files import (
     UsedFiles,
     is_ordinary_python,
@@ -56,6 +57,7 @@ class ChangeWatch:
             loop_not_run=change.loop_not_run(self.unloaded_tests()),
             boundary_sizes=sorted(set(change.boundary_sizes(_RANKS_PER_HOST))),
             unbuilt_sources=self.borrowed.unbuilt_sources(self._loaded),
+            only_renames=self._only_renames(),
             runs_only_driver=self.borrowed.runs_only_driver(self._loaded),
         )
 
@@ -63,6 +65,21 @@ class ChangeWatch:
         """Return the changed tests that are no part of the job."""
         names = {*self._tracked, *self._untracked} - self._loaded
         return {self._top / name for name in names if is_prose_or_test(name)}
+
+    def _only_renames(self) -> bool:
+        """See `ChangeFacts.only_renames`."""
+        modules = [
+            name for name in self._tracked if is_ordinary_python(name) and name in self._loaded
+        ]
+        others = {*self._tracked, *self._untracked}.difference(modules)
+        # Of other tracked files, only prose and tests are known to be no input of the job.
+        if not modules or not all(map(is_prose_or_test, others.intersection(self._tracked))):
+            return False
+        if any(
+            name in self._loaded or self._used.may_be_used(name, self._loaded) for name in others
+        ):
+            return False
+        return differ_only_in_names([(self._base / name, self._top / name) for name in modules])
 
     def _reach(self) -> Literal["none", "not-executed", "executed"]:
         """See `ChangeFacts.reach`."""

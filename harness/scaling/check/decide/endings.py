@@ -8,18 +8,11 @@ from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
-from emucoll.harness.scaling.profile.schema import (
-    NEAR_TIMEOUT,
-    SHARED_KEY,
-    ProfileResult,
-    SizeRun,
-)
-from emucoll.harness.scaling.profile.size_runs import describe_failure, failure_location
-from emucoll.harness.scaling.profile.verdict import (
-    describe_job_failure,
-    describe_unfinished,
-    largest_finished,
-)
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.estimate.size_runs import describe_failure, failure_location
+from emucoll.harness.scaling.estimate.wording import describe_unfinished
+from emucoll.harness.scaling.profile.schema import NEAR_TIMEOUT, SHARED_KEY, ProfileResult
+from emucoll.harness.scaling.profile.verdict import describe_job_failure, largest_finished
 
 FAILURES = "target.failures"
 _MORE_WORK, _MORE_TIME = 2.0, 1.1

@@ -8,7 +8,8 @@ from emucoll.harness.scaling.check.decide.records import RunRecord
 from emucoll.harness.scaling.check.evidence import CheckEvidence, Command, Request, Side
 from emucoll.harness.scaling.check.schema import GateResult, Rule
 from emucoll.harness.scaling.check.spec import CheckSpec, Run
-from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.spec.run import Spec
 
 if TYPE_CHECKING:

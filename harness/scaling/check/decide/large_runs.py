@@ -25,8 +25,8 @@ from emucoll.harness.scaling.check.decide.records import RunRecord, is_refused, 
 from emucoll.harness.scaling.check.decide.small_runs import note_too_late
 from emucoll.harness.scaling.check.evidence import BOTH_SIDES, Observation, Request, Side
 from emucoll.harness.scaling.check.schema import GateResult
-from emucoll.harness.scaling.profile.schema import SizeRun
-from emucoll.harness.scaling.profile.verdict import describe_unfinished
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.estimate.wording import describe_unfinished
 
 _CLEAR_GROWTH = 2.0
 """The factor by which two measured values must differ for the difference to be trusted."""

@@ -9,8 +9,8 @@ from emucoll.harness.scaling.check.decide.findings import Findings
 from emucoll.harness.scaling.check.evidence import ChangeFacts
 from emucoll.harness.scaling.check.schema import GATE_BY_RULE, GateResult, Rule
 from emucoll.harness.scaling.check.spec import CheckSpec
-from emucoll.harness.scaling.profile.schema import SizeRun
-from emucoll.harness.scaling.profile.verdict import describe_unfinished
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.estimate.wording import describe_unfinished
 
 
 def judge_missing_evidence(found: Findings) -> list[GateResult]:

@@ -3,6 +3,7 @@
 Measured seconds decide alone only where they differ by more than any noise.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -110,6 +111,31 @@ def _why_unreliable(profiles: Profiles) -> str | None:
     return next((error.evidence for error in undecided), None)
 
 
+def _why_within_ranges(profiles: Profiles, metric: str, excess_s: float) -> str | None:
+    """Return that the errors of two projections could explain why a time is above its bound."""
+    _, base, candidate = profiles
+    resource, errors_s = "cpu" if metric == COMPUTATION else "wait", []
+    for profile in (each for each in (base, candidate) if not has_finished(each)):
+        for figure in profile.figures:
+            end_s = figure.at_target_high if profile is base else figure.at_target_low
+            if figure.location and figure.resource == resource and figure.at_target and end_s:
+                errors_s.append(end_s - figure.at_target)
+    if excess_s > math.hypot(*errors_s):
+        return None
+    return "The candidate's time is above the bound by less than the projections may be wrong."
+
+
+def may_be_noise(result: GateResult, profiles: Profiles) -> bool:
+    """Return whether a gate may have failed only because this machine was slower for a while."""
+    candidate, bound = result.candidate, result.bound
+    if result.metric not in (WAITING, COMPUTATION) or candidate is None or bound is None:
+        return False
+    if result.metric == COMPUTATION:
+        return candidate <= CERTAIN_FACTOR * bound
+    # Waits are simulated, and change with the machine only as far as computation hides them.
+    return candidate - bound <= min(_sum(profile, "cpu") for profile in profiles[1:])
+
+
 def blame_cause(result: GateResult, profiles: Profiles) -> GateResult:
     """Return a failed gate on the simulated time with the line that causes the rise. The runs alone
     show only where the ranks wait.
@@ -150,6 +176,10 @@ def _result(
     fails = candidate is None or (bound is not None and candidate > bound)
     is_certain = candidate is None or (bound is not None and candidate > CERTAIN_FACTOR * bound)
     undecided_reason = None if is_certain or metric == MEMORY else _why_unreliable(profiles)
+    if fails and metric != MEMORY and candidate is not None and bound is not None:
+        undecided_reason = undecided_reason or _why_within_ranges(
+            profiles, metric, candidate - bound
+        )
     is_base_projected = has_finished(profiles.candidate) and not has_finished(profiles.base)
     result = GateResult(
         name=f"{metric} of {profiles.series}",

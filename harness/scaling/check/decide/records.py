@@ -18,7 +18,7 @@ from emucoll.harness.scaling.check.decide.programs import Calls, sends_of
 from emucoll.harness.scaling.check.decide.scripts import ScriptLines
 from emucoll.harness.scaling.check.evidence import CheckEvidence
 from emucoll.harness.scaling.check.spec import Run
-from emucoll.harness.scaling.profile.size_runs import is_timeout_or_limit
+from emucoll.harness.scaling.estimate.size_runs import is_timeout_or_limit
 from emucoll.harness.spec.series import series_key, series_names
 
 

@@ -22,24 +22,24 @@ from emucoll.harness.scaling.check.decide.findings import (
     SMALL_RUNS_DONE,
     TARGET_DONE,
     Findings,
+    MissingRuns,
 )
 from emucoll.harness.scaling.check.decide.gates import agrees_with_base
 from emucoll.harness.scaling.check.decide.profile_gates import (
     Profiles,
     judge_profiles,
+    may_be_noise,
     profile_arguments,
     why_unusable,
 )
 from emucoll.harness.scaling.check.decide.records import RunRecord, by_series
 from emucoll.harness.scaling.check.decide.work_gates import compare_work, describe_other_store
-from emucoll.harness.scaling.check.evidence import BOTH_SIDES, Request
+from emucoll.harness.scaling.check.evidence import BOTH_SIDES, Command, Request
 from emucoll.harness.scaling.check.schema import GateResult
-from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
-from emucoll.harness.scaling.profile.verdict import (
-    describe_job_failure,
-    describe_unfinished,
-    largest_finished,
-)
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.estimate.wording import describe_unfinished
+from emucoll.harness.scaling.profile.schema import ProfileResult
+from emucoll.harness.scaling.profile.verdict import describe_job_failure, largest_finished
 
 
 def judge_largest_size(found: Findings) -> list[GateResult]:
@@ -80,12 +80,17 @@ def judge_size(
             _note_run_without_base(found, record, candidate, candidate.target_run)
             return [passed_gate(label, nranks)]
 
-    found.require(Request(label, (command,), BOTH_SIDES, progress, accepts_kept=bool(nranks)))
-    profiles = Profiles(label, *(found.profile(side, command) for side in BOTH_SIDES))
-    results = [] if why_unusable(profiles) else _judge(found, record, profiles)
-    gaps = list(describe_other_store(found.records, profiles))
-    if gaps or not (has_finished(profiles.candidate) and all(map(agrees_with_base, results))):
-        found.require_new_base(command, label)
+    if (profiles := _profiles_of_same_code(found, label, command, progress)) is not None:
+        results = _judge(found, record, profiles)
+        gaps = []
+    else:
+        found.require(Request(label, (command,), BOTH_SIDES, progress, accepts_kept=bool(nranks)))
+        profiles = Profiles(label, *(found.profile(side, command) for side in BOTH_SIDES))
+        results = [] if why_unusable(profiles) else _judge(found, record, profiles)
+        gaps = list(describe_other_store(found.records, profiles))
+        if gaps or not (has_finished(profiles.candidate) and all(map(agrees_with_base, results))):
+            found.require_new_base(command, label)
+        results = _confirm_rises(found, command, profiles, results)
     found.gaps += (("differs-when-large", reason) for reason in gaps)
     _note(found, record, profiles, nranks)
 
@@ -98,6 +103,43 @@ def judge_size(
         if result.verdict == "fail":
             results[index] = replace(result, command=repeat)
     return results
+
+
+def _profiles_of_same_code(
+    found: Findings, label: str, command: Command, progress: float
+) -> Profiles | None:
+    """Let the candidate's profile stand for both sides if only names have changed. If it does not
+    work, a name has mattered after all, or the base has to show that it fails alike.
+    """
+    change = found.evidence.change
+    if change is None or not change.only_renames:
+        return None
+    found.require(Request(label, (command,), ("candidate",), progress))
+    candidate = found.profile("candidate", command)
+    has_failed = any(run.outcome == "failed" for run in candidate.other_runs) or candidate.fails
+    if has_failed or not candidate.simulated_sizes:
+        return None
+    found.shortcut = "same-code"
+    return Profiles(label, candidate, candidate)
+
+
+def _confirm_rises(
+    found: Findings, command: Command, profiles: Profiles, results: list[GateResult]
+) -> list[GateResult]:
+    """Let a rise that a measurement could explain fail only if both sides show it once more."""
+    failed = [result for result in results if result.verdict == "fail"]
+    if found.has_failed or not failed or not all(may_be_noise(each, profiles) for each in failed):
+        return results
+    observed = [found.evidence.observed(side, command) for side in BOTH_SIDES]
+    if min(map(len, observed)) < 2:
+        raise MissingRuns(Request(profiles.series, (command,), BOTH_SIDES))
+    base, candidate = (seen[-1].result for seen in observed)
+    assert isinstance(base, ProfileResult) and isinstance(candidate, ProfileResult)
+    again = Profiles(profiles.series, base, candidate)
+    if why_unusable(again):
+        return results
+    repeated = {each.metric: each for each in judge_profiles(again, found.spec.profile or "all")}
+    return [repeated[each.metric] if each in failed else each for each in results]
 
 
 def _judge(found: Findings, record: RunRecord, profiles: Profiles) -> list[GateResult]:

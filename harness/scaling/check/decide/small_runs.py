@@ -17,8 +17,8 @@ from emucoll.harness.scaling.check.decide.records import RunRecord, by_series, i
 from emucoll.harness.scaling.check.decide.stored_base import load_as_base
 from emucoll.harness.scaling.check.evidence import Request
 from emucoll.harness.scaling.check.schema import ALL_RUNS_GATE, GateResult
-from emucoll.harness.scaling.profile.schema import SizeRun
-from emucoll.harness.scaling.profile.size_runs import failed_run, traceback_lines
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.estimate.size_runs import failed_run, traceback_lines
 
 _MISSING_FEATURE_CODES = {
     ErrorCode.UNKNOWN_OPTION,

@@ -17,7 +17,7 @@ from emucoll.harness.scaling.check.decide.programs import Calls, blame_line
 from emucoll.harness.scaling.check.decide.records import RunRecord
 from emucoll.harness.scaling.check.default_gates import WORK_ROWS
 from emucoll.harness.scaling.check.spec import Gate
-from emucoll.harness.scaling.profile.schema import SizeRun
+from emucoll.harness.scaling.estimate.schema import SizeRun
 from emucoll.harness.spec.units import parse_time
 
 _OWN_TIME = "allgather_at_once_s"

@@ -22,7 +22,8 @@ from emucoll.harness.scaling.check.explain.unchecked import describe_unchecked
 from emucoll.harness.scaling.check.schema import CheckResult, Evidence, GateResult
 from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.check.workloads import rules_of
-from emucoll.harness.scaling.profile.schema import SHARED_KEY, SizeRun
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.profile.schema import SHARED_KEY
 from emucoll.harness.scaling.profile.target_flame_graph import difference_svg
 from emucoll.harness.scaling.profile.wording import has_warning
 

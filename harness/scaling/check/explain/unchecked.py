@@ -12,7 +12,7 @@ from emucoll.harness.scaling.check.decide.profile_gates import COMPUTATION, MEMO
 from emucoll.harness.scaling.check.schema import Evidence, GateResult
 from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.check.workloads import rules_of
-from emucoll.harness.scaling.profile.verdict import describe_unfinished
+from emucoll.harness.scaling.estimate.wording import describe_unfinished
 
 _MAX_NAMED_LINES = 3
 _BASE_WITHOUT_TARGET = {"failed": "fails there, too", "not-tried": "would not finish it either"}
@@ -31,7 +31,7 @@ def describe_unchecked(found: Findings, evidence: Evidence) -> Iterator[str]:
     for reason, runs in found.skipped_by_reason.items():
         yield f"The runs {join_words(runs)} were skipped, {reason}"
     made = replace(found.spec, runs=tuple(record.run for record in found.records))
-    if not found.is_settled and found.shortcut is None:
+    if not found.is_settled and found.shortcut in (None, "same-code"):
         yield from _describe_uncovered(made, found.gates, evidence.largest_n)
     elif found.shortcut is not None and found.spec.max_np is not None:
         yield _describe_largest(made, evidence.largest_n)

@@ -1,14 +1,28 @@
 """Measures the costs of a program, a formation or an AllGather in virtual time."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 import msgspec
 
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.results.failures import interrupted_result
 from emucoll.harness.results.schema import RunFailed
-from emucoll.harness.scaling.profile.causes.decide.decision import Breakdown, decide
+from emucoll.harness.scaling.estimate.breakdown import Breakdown
+from emucoll.harness.scaling.estimate.child.branches import (
+    describe_branches_not_run,
+    describe_groups_not_run,
+)
+from emucoll.harness.scaling.estimate.child.process import run_trial
+from emucoll.harness.scaling.estimate.conclude import conclude
+from emucoll.harness.scaling.estimate.ladder import ERROR_FACTOR, Ladder
+from emucoll.harness.scaling.estimate.question import Question
+from emucoll.harness.scaling.estimate.recording.calls import UsersCode
+from emucoll.harness.scaling.estimate.recording.users_lines import location_of
+from emucoll.harness.scaling.estimate.search import Report, estimate
+from emucoll.harness.scaling.estimate.size_runs import failed_run
+from emucoll.harness.scaling.estimate.trial import Request, Trial
+from emucoll.harness.scaling.estimate.wording import describe_run, describe_target
 from emucoll.harness.scaling.profile.causes.decide.failures import Failures
 from emucoll.harness.scaling.profile.causes.decide.timeouts import find_long_waits
 from emucoll.harness.scaling.profile.causes.explain.costs import CostsOfLines
@@ -17,30 +31,19 @@ from emucoll.harness.scaling.profile.causes.explain.warnings import (
     MEMORY_NOT_MEASURED,
     collect_warnings,
 )
-from emucoll.harness.scaling.profile.causes.measure.branches import (
-    describe_branches_not_run,
-    describe_groups_not_run,
-)
-from emucoll.harness.scaling.profile.causes.measure.calls import UsersCode
 from emucoll.harness.scaling.profile.causes.measure.experiment import Removal, run_without
-from emucoll.harness.scaling.profile.causes.measure.ladder import Ladder, Report
 from emucoll.harness.scaling.profile.causes.measure.memory import (
     MIN_BYTES,
     Allocation,
     find_allocations,
     with_observed_memory,
 )
-from emucoll.harness.scaling.profile.causes.measure.observation import Observation, agree_on_lines
 from emucoll.harness.scaling.profile.causes.measure.overwrites import MAX_SMALL_JOB
 from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
-from emucoll.harness.scaling.profile.causes.measure.target import describe_run, describe_target
-from emucoll.harness.scaling.profile.causes.measure.timing import time_computation
-from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.costs import Costs
 from emucoll.harness.scaling.profile.program_lines import Line, busiest_counts, follow_lines
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.simulate import setting_of
-from emucoll.harness.scaling.profile.size_runs import failed_run
 from emucoll.harness.scaling.profile.spec import BUDGET_S, ProfileSpec, Progress
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.resolved import resolve
@@ -49,8 +52,12 @@ _FIRST_MEMORY_SIZE = 32
 """The largest size at which memory is measured if the target finishes, which shows any large
 amount.
 """
-_LADDER_SHARES, _TIMING_SHARES = (0.05, 0.8), (0.8, 0.95)
-"""The parts of the progress bar that these stages fill."""
+_ESTIMATE_SHARES = 0.05, 0.95
+"""The part of the progress bar that the trials fill."""
+LARGE_UNEVEN_SIZE = 1501
+"""It leaves a remainder in the code that only jobs above the usual thresholds run."""
+_UNEVEN_S = 10.0
+"""The most CPU time for that size, which only tests whether the code works."""
 _ADVICE = "Raise --budget, so that larger sizes are simulated, or lower --target."
 _ADVICE_FOR_STOP = "Check that this line ends in a job of that size. If it does, raise --budget."
 
@@ -72,22 +79,15 @@ class _Evidence:
     """All that a profile has measured."""
 
     small: SmallJobs
-    ladder: Ladder
-    timings: list[Observation] = field(default_factory=list)
+    question: Question
+    trials: list[Trial]
+    large_uneven: Trial | None = None
     allocations: list[Allocation] | None = None
     was_interrupted: bool = False
 
     @property
-    def runs(self) -> list[Observation]:
-        return agree_on_lines([*self.ladder.runs, *self.timings])
-
-    @property
-    def has_finished_target(self) -> bool:
-        return self.ladder.finished()[-1].n == self.small.spec.target
-
-    def decide(self) -> Breakdown:
-        surprise = next(filter(self.ladder.is_surprise, self.ladder.runs), None)
-        return decide(self.runs, self.small.spec.target, surprise)
+    def ladder(self) -> Ladder:
+        return Ladder(self.question, self.trials)
 
 
 def follow_causes(
@@ -98,24 +98,25 @@ def follow_causes(
 
     Raises SimulationFailed if the smallest size or one of `-np` fails, and HarnessError.
     """
-    bar, code = _ProgressBar(progress), UsersCode(spec)
+    bar, code = _ProgressBar(progress), UsersCode(spec.virtual_run_spec(min(spec.n)))
     evidence = _measure(spec, cluster, bar)
-    small, ladder, breakdown = evidence.small, evidence.ladder, evidence.decide()
-    failures = Failures(small, ladder.runs, ladder.large_uneven, code.entry)
+    small, ladder = evidence.small, evidence.ladder
+    breakdown = conclude(evidence.question, evidence.trials).breakdown
+    failures = Failures(small, ladder.runs, evidence.large_uneven, code.entry)
     result.fails += failures.fails
     removal = None
     try:
         if not (evidence.was_interrupted or result.fails):
             _judge_timeouts(result, evidence)
         if spec.explains and breakdown.impacts and not evidence.was_interrupted:
-            bar.show("simulating the job without its bottleneck", _TIMING_SHARES[1])
+            bar.show("simulating the job without its bottleneck", _ESTIMATE_SHARES[1])
             worst_first = sorted(breakdown.impacts, key=lambda impact: -impact.time.value)
-            removal = run_without(spec, ladder.finished(), [each.seen for each in worst_first])
+            removal = run_without(ladder.question, ladder.finished(), [i.seen for i in worst_first])
     except KeyboardInterrupt:
         evidence.was_interrupted = True
 
     _describe_runs(result, evidence)
-    result.warnings[:0] = collect_warnings(small, evidence.runs, breakdown)
+    result.warnings[:0] = collect_warnings(small, [*ladder.runs, *ladder.timings], breakdown)
     result.warnings += [MEMORY_NOT_MEASURED] * (evidence.allocations is None) + failures.warnings
     costs = _explain(evidence, code, breakdown, removal)
     costs.failure = failures.fatal
@@ -134,9 +135,9 @@ def _measure(spec: ProfileSpec, cluster: Cluster, bar: _ProgressBar) -> _Evidenc
         if len(small.runs) < MIN_POINTS:
             raise
         was_interrupted = True
-    ranks_per_host = spec.ranks_per_host or cluster.gpus_per_host
-    ladder = Ladder(spec, small.runs, ranks_per_host, bar.between(*_LADDER_SHARES))
-    evidence = _Evidence(small, ladder, was_interrupted=was_interrupted)
+    evidence = _Evidence(small, spec.question(), list(small.runs), was_interrupted=was_interrupted)
+    if small.failure is not None:
+        evidence.trials.append(Trial(n=small.failure.n, ending="failed", kind="small"))
     try:
         if not was_interrupted:
             _measure_larger_jobs(evidence, bar)
@@ -146,24 +147,26 @@ def _measure(spec: ProfileSpec, cluster: Cluster, bar: _ProgressBar) -> _Evidenc
 
 
 def _measure_larger_jobs(evidence: _Evidence, bar: _ProgressBar) -> None:
-    small, ladder, spec = evidence.small, evidence.ladder, evidence.small.spec
-    ladder.climb(has_failed=small.failure is not None)
-    if not evidence.has_finished_target and all(run.ending != "failed" for run in ladder.runs):
-        for timing in time_computation(spec, ladder, bar.between(*_TIMING_SHARES)):
-            evidence.timings.append(timing)  # one at a time, so that Ctrl-C keeps the earlier ones
-    largest = _FIRST_MEMORY_SIZE if evidence.has_finished_target else MAX_SMALL_JOB
+    small, question = evidence.small, evidence.question
+    ladder = estimate(question, bar.between(*_ESTIMATE_SHARES), evidence.trials).ladder
+    largest = _FIRST_MEMORY_SIZE if ladder.has_finished_target else MAX_SMALL_JOB
     evidence.allocations = find_allocations(small, largest)
-    if spec.chooses_sizes:
-        small.run_uneven_sizes()
-        ladder.run_large_uneven_size()
+    if not small.spec.chooses_sizes:
+        return
+    small.run_uneven_sizes()
+    n = LARGE_UNEVEN_SIZE
+    larger = next((run for run in ladder.finished() if run.n > n), None)
+    if larger is not None and larger.running_s * n / larger.n < _UNEVEN_S / ERROR_FACTOR:
+        bar.show(f"simulating {n:,} ranks")
+        evidence.large_uneven = run_trial(question, Request(n=n, max_cpu_s=_UNEVEN_S))
 
 
 def _judge_timeouts(result: ProfileResult, evidence: _Evidence) -> None:
-    small = evidence.small
-    for wait in find_long_waits(evidence.ladder.finished(), small.spec.target):
+    small, ladder = evidence.small, evidence.ladder
+    for wait in find_long_waits(ladder.finished(), small.spec.target):
         if not small.fails_if_timeout_expires(wait.line):
             continue
-        if wait.failure is not None and not evidence.has_finished_target:
+        if wait.failure is not None and not ladder.has_finished_target:
             result.fails.append(wait.failure)
         else:
             result.warnings.append(wait.warning)
@@ -172,7 +175,8 @@ def _judge_timeouts(result: ProfileResult, evidence: _Evidence) -> None:
 
 def _describe_runs(result: ProfileResult, evidence: _Evidence) -> None:
     small, ladder, spec = evidence.small, evidence.ladder, evidence.small.spec
-    sampled = [run for run in (*ladder.runs, ladder.large_uneven) if run and run.kind == "sampled"]
+    trials = (*ladder.runs, evidence.large_uneven)
+    sampled = [run for run in trials if run and run.kind == "sampled"]
     ended = [
         *small.uneven_runs,
         *(describe_run(run, not ladder.is_surprise(run)) for run in sampled),
@@ -180,8 +184,8 @@ def _describe_runs(result: ProfileResult, evidence: _Evidence) -> None:
     if small.failure is not None:
         ended.append(failed_run(small.failure.n, small.failure.plain_error))
     by_size = {run.n: run for run in ended}
-    result.target_run = describe_target(spec, ladder, evidence.was_interrupted)
-    if spec.target in by_size and ladder.at_target is None:  # it has failed as a small job
+    result.target_run = describe_target(ladder, evidence.was_interrupted)
+    if spec.target in by_size and small.failure is not None:  # it may have failed as a small job
         result.target_run = by_size[spec.target]
     result.other_runs = [by_size[n] for n in sorted(by_size) if n != spec.target]
     finished = ladder.finished()
@@ -191,14 +195,14 @@ def _describe_runs(result: ProfileResult, evidence: _Evidence) -> None:
     if spec.chooses_sizes:
         complete = [run.n for run in finished if run.n < spec.target]
         result.spec = msgspec.structs.replace(spec, n=tuple(complete or [small.runs[0].n]))
-    if evidence.has_finished_target:
+    if ladder.has_finished_target:
         result.critical_path = finished[-1].path
 
     executed = {(line.file, line.number) for line in small.line_counts}
     executed.update(*(run.executed_statements for run in sampled))
     if sampled:  # the meters of the small jobs watch only a few ranks
-        result.unseen_branches = describe_branches_not_run(executed, evidence.has_finished_target)
-    if not evidence.has_finished_target:
+        result.unseen_branches = describe_branches_not_run(executed, ladder.has_finished_target)
+    if not ladder.has_finished_target:
         per_host = spec.ranks_per_host or small.cluster.gpus_per_host
         result.unseen_branches += describe_groups_not_run(
             executed, finished[-1].n, spec.target, per_host
@@ -210,7 +214,7 @@ def _explain(
 ) -> Costs:
     """Return the costs that the verdict, the tables and the charts are made from."""
     small = evidence.small
-    finished = [run for run in evidence.runs if run.is_finished and run.kind != "timing"]
+    finished = evidence.ladder.finished()
     target, lines = small.spec.target, _follow_lines(small, finished)
     line_costs = CostsOfLines(small.spec, small.cluster, code, finished, breakdown, lines)
     times = line_costs.times(removal)
@@ -253,7 +257,7 @@ def _explain(
     )
 
 
-def _follow_lines(small: SmallJobs, runs: Sequence[Observation]) -> Sequence[Line]:
+def _follow_lines(small: SmallJobs, runs: Sequence[Trial]) -> Sequence[Line]:
     """Return the counts of each line of a program."""
     spec = small.spec
     smallest = spec.virtual_run_spec(min(spec.n))

@@ -21,14 +21,14 @@ from emucoll.harness.results.file_names import FLAMES_SUFFIX
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.ranks.frames import call_stack, is_users, short_path
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.scaling.profile.causes.users_lines import Owner, owner_of
+from emucoll.harness.scaling.estimate.recording.source_lines import definition_of, users_functions
+from emucoll.harness.scaling.estimate.recording.users_lines import Owner, owner_of
 from emucoll.harness.scaling.profile.costs import Quantity
 from emucoll.harness.scaling.profile.hot_functions import hottest_line
 from emucoll.harness.scaling.profile.program_lines import Line
 from emucoll.harness.scaling.profile.samples import RoleSamples
 from emucoll.harness.scaling.profile.schema import TIMED_IN_SMALL_JOBS
 from emucoll.harness.scaling.profile.simulate import TimeBreakdown, make_simulation
-from emucoll.harness.scaling.profile.source_lines import definition_of, users_functions
 from emucoll.harness.scaling.profile.spec import ProfileSpec, has_own_lines
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.resolved import resolve

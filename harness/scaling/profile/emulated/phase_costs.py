@@ -16,7 +16,7 @@ from typing import Literal
 from emucoll.harness.results.analysis.curves import (
     NOT_ENOUGH_SIZES,
     ONE,
-    Estimate,
+    Amount,
     add_up,
     exponent_between,
 )
@@ -174,7 +174,7 @@ class Evidence:
         return by_phase.get((role_of(entity), phase), {}).get(n, 0.0)
 
     @cached_property
-    def excess(self) -> dict[Metric, Estimate]:
+    def excess(self) -> dict[Metric, Amount]:
         """The seconds by which measured CPU, extrapolated to the target, exceeds the simulated time
         of the same phase. Only phases where even the lower bound clearly does so are included.
         """
@@ -193,7 +193,7 @@ class Evidence:
             negligible_s = MIN_FINDING_SHARE * self.at_target.total_s
             low, value, high, _ = quantity.at_target
             if low > max(clearly_more_s, negligible_s):
-                excess[metric] = Estimate(low - on_path_s, value - on_path_s, high - on_path_s)
+                excess[metric] = Amount(low - on_path_s, value - on_path_s, high - on_path_s)
         return excess
 
     def _min_excess_factor(self, metric: Metric) -> float:
@@ -207,9 +207,9 @@ class Evidence:
         return MIN_EXCESS_OF_REAL_SERVER if is_real else MIN_EXCESS_OF_PYTHON_SERVER
 
     @property
-    def whole(self) -> Estimate:
+    def whole(self) -> Amount:
         """The time that shares refer to: the simulated time, and the measured CPU beyond it."""
-        simulated = Estimate.exactly(self.at_target.total_s)
+        simulated = Amount.exactly(self.at_target.total_s)
         if not self.at_target.is_simulated and self.simulated:
             simulated = add_up(time.at_target for time in self.simulated)
         whole = add_up([simulated, *self.excess.values()])

@@ -20,12 +20,16 @@ from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.schema import RunFailed, RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import plan_warnings
-from emucoll.harness.runtime.simulation.times import make_setting
+from emucoll.harness.runtime.simulation.tasks import make_setting
 from emucoll.harness.runtime.tcp.layout import lay_out_and_validate
+from emucoll.harness.scaling.estimate.projection.uncertainty import with_values
+from emucoll.harness.scaling.estimate.recording.segments import merge_short_segments
+from emucoll.harness.scaling.estimate.recording.source_lines import plan_locations, users_functions
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.estimate.size_runs import uneven_sizes
 from emucoll.harness.scaling.profile.budget import Budget
 from emucoll.harness.scaling.profile.causes.run import follow_causes
 from emucoll.harness.scaling.profile.costs import Costs, Quantity
-from emucoll.harness.scaling.profile.critical_path import merge_short_segments
 from emucoll.harness.scaling.profile.emulated.culprits import Culprits, warn_of_untimed_lines
 from emucoll.harness.scaling.profile.emulated.phase_costs import (
     CPU_OF_RUNS,
@@ -61,19 +65,12 @@ from emucoll.harness.scaling.profile.program_lines import (
 )
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.scaling.profile.sampling import MIN_SAMPLED_S, sample
-from emucoll.harness.scaling.profile.schema import (
-    SOCKETS_ONLY,
-    TARGET_NOT_SIMULATED,
-    ProfileResult,
-    SizeRun,
-)
+from emucoll.harness.scaling.profile.schema import SOCKETS_ONLY, TARGET_NOT_SIMULATED, ProfileResult
 from emucoll.harness.scaling.profile.simulate import (
     SimulationFailed,
     TimeBreakdown,
     simulate_sizes,
 )
-from emucoll.harness.scaling.profile.size_runs import uneven_sizes
-from emucoll.harness.scaling.profile.source_lines import plan_locations, users_functions
 from emucoll.harness.scaling.profile.spec import (
     BUDGET_S,
     ProfileSpec,
@@ -89,7 +86,6 @@ from emucoll.harness.scaling.profile.verdict import (
 )
 from emucoll.harness.scaling.profile.wording import has_warning
 from emucoll.harness.scaling.project.assemble import list_inputs
-from emucoll.harness.scaling.project.uncertainty import with_values
 from emucoll.harness.spec.options.run import DEFAULTS
 from emucoll.harness.spec.plan_file import content_of
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts

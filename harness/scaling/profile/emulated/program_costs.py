@@ -8,13 +8,13 @@ treated as in any other run.
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from emucoll.harness.results.analysis.curves import Estimate
+from emucoll.harness.results.analysis.curves import Amount
 from emucoll.harness.scaling.profile.costs import MAX_CONNECTIONS_PER_RANK, JobCost, Place
 from emucoll.harness.scaling.profile.emulated.phase_costs import Evidence, phase_costs
 from emucoll.harness.scaling.profile.known_bottlenecks import bottleneck_of_line
 from emucoll.harness.scaling.profile.program_lines import Line
 
-_ESTIMATE_ERROR = Estimate(low=1.0, value=1.0, high=3.0)
+_ESTIMATE_ERROR = Amount(low=1.0, value=1.0, high=3.0)
 """The estimate of the traffic's time is the least that it can take."""
 
 

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 from msgspec.structs import asdict, replace
 
+from emucoll.harness.scaling.estimate.projection.simulators import Simulators, simulate
 from emucoll.harness.scaling.profile.spec import NO_ALLGATHER, ProfileSpec
 from emucoll.harness.scaling.project.advice import advise
 from emucoll.harness.scaling.project.changes import Change
 from emucoll.harness.scaling.project.schema import Advice
-from emucoll.harness.scaling.project.simulate import Simulators, simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.tasks import checked_task
 from emucoll.harness.spec.options.run import DEFAULTS

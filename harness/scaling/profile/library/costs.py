@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from emucoll.harness.results.analysis.curves import LINEAR, QUADRATIC, Estimate
+from emucoll.harness.results.analysis.curves import LINEAR, QUADRATIC, Amount
 from emucoll.harness.results.analysis.growth import ALLOCATED, fit_growth, noise_of_count
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.scaling.profile.costs import Costs, JobCost, Place, Quantity
@@ -47,7 +47,7 @@ def library_costs(result: ProfileResult, runs: Runs, target: int) -> Costs:
     """
     result.kind, result.library = "measured", runs[max(runs)][-1].library
     result.prediction, result.held_out = predict(runs, target), predict_held_out(runs)
-    whole = Estimate(result.prediction.low_s, result.prediction.cpu_s, result.prediction.high_s)
+    whole = Amount(result.prediction.low_s, result.prediction.cpu_s, result.prediction.high_s)
     functions = _cpu_costs(runs, function_series(runs), target, "function")
     timers = _cpu_costs(runs, timer_series(runs), target, "phase")
     named = [cost for cost in functions if not cost.is_remainder]

@@ -13,7 +13,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from emucoll.harness.results.analysis.curves import Curve, Estimate, add_up
+from emucoll.harness.results.analysis.curves import Amount, Curve, add_up
 from emucoll.harness.results.analysis.growth import CPU_TIME, Noise, fit_growth
 from emucoll.harness.scaling.profile.hot_functions import MAX_FUNCTIONS, MIN_SAMPLES, MIN_SHARE
 from emucoll.harness.scaling.profile.library.measure import RankRun, Runs
@@ -35,7 +35,7 @@ n².
 """
 _KERNEL_SHARE_OF_TIMERS = 0.5
 """Timers do not show how much of their time is the kernel's, so this is assumed."""
-SPEED_OF_LARGE_RUN = Estimate(1 / 1.3, 1.0, 1.3)
+SPEED_OF_LARGE_RUN = Amount(1 / 1.3, 1.0, 1.3)
 """What the same work costs in a later and larger run, compared with the measured ones. A shared
 machine changes its speed from hour to hour, and does so for all functions alike. So this error does
 not average out in their sum.

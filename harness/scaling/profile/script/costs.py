@@ -14,6 +14,7 @@ from emucoll.harness.results.analysis.growth import ALLOCATED, CPU_TIME, fit_gro
 from emucoll.harness.results.analysis.growth_models import Floats
 from emucoll.harness.runtime.script.lines import describe_line, is_users_own, location_of
 from emucoll.harness.runtime.script.messages import SAMPLE_INTERVAL_S, Frame, Stack
+from emucoll.harness.scaling.estimate.recording.source_lines import excerpt
 from emucoll.harness.scaling.profile.costs import (
     MIN_SUPERLINEAR_EXPONENT,
     Costs,
@@ -33,7 +34,6 @@ from emucoll.harness.scaling.profile.script.evidence import (
     Resource,
     ScriptRun,
 )
-from emucoll.harness.scaling.profile.source_lines import excerpt
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from emucoll.harness.formatting import format_duration, format_size
-from emucoll.harness.results.analysis.curves import Estimate
+from emucoll.harness.results.analysis.curves import Amount
 from emucoll.harness.results.analysis.growth import ALLOCATED, CPU_TIME, fit_growth
 from emucoll.harness.results.schema import JobFailure, RunWarning
 from emucoll.harness.runtime.script.lines import describe_caller, own_location
@@ -75,7 +75,7 @@ def _long_waits(
             yield JobFailure(what=what, location=location, is_projected=True), expires
 
 
-def _time_of_single_rank(costs: Sequence[JobCost], n: int, wait_s: float) -> Estimate | None:
+def _time_of_single_rank(costs: Sequence[JobCost], n: int, wait_s: float) -> Amount | None:
     """Return the projection of the slowest line that one rank runs alone, if a wait among `n` ranks
     was long enough to contain it. A wait adds up several lines, so its own fit is often worse.
     """

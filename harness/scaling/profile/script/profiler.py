@@ -11,6 +11,7 @@ from emucoll.harness.report.model import Block, Statement, Table, labelled
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunFailed, RunWarning
 from emucoll.harness.runtime.report.script import notes_on_steps
+from emucoll.harness.scaling.estimate.size_runs import failed_run, uneven_sizes
 from emucoll.harness.scaling.profile.costs import Costs
 from emucoll.harness.scaling.profile.profiler import Profiler
 from emucoll.harness.scaling.profile.schema import UNITS, Finding
@@ -18,7 +19,6 @@ from emucoll.harness.scaling.profile.script.costs import script_costs, step_at_t
 from emucoll.harness.scaling.profile.script.limits import project_limits
 from emucoll.harness.scaling.profile.script.measure import Measurements
 from emucoll.harness.scaling.profile.script.spec import check_script_profile, run_spec
-from emucoll.harness.scaling.profile.size_runs import failed_run, uneven_sizes
 from emucoll.harness.scaling.profile.spec import Progress
 from emucoll.harness.scaling.profile.tables import format_exponent, format_growth
 from emucoll.harness.scaling.profile.verdict import describe_sizes, describe_total

@@ -25,8 +25,9 @@ from emucoll.harness.results.spans import Recording
 from emucoll.harness.results.storage import save
 from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
 from emucoll.harness.runtime.report.build import build_report
+from emucoll.harness.scaling.estimate.schema import PathSegment
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
-from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, PathSegment, ProfileResult
+from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from tests.unit.report.text.results import failed_run, gather, phase, whole_run
 

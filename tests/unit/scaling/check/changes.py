@@ -77,6 +77,10 @@ _IN_ORDER = """\
         assert store.check(["a/1"])
 PEER = 1
 """
+_SLOW_TABLE = """\
+    host_of = {peer: peer // 8 for peer in range(world_size)}
+    assert host_of[rank] == rank // 8
+"""
 _WAITS_FOR_ROOT = """\
     if rank == 0:
         store.set("root", "up")
@@ -208,6 +212,10 @@ CHANGES = {
     "program-both-too-slow": _appended(_adds(200), _adds(200) + "    pass\n", _SHORT_BUDGET),
     "program-edge-of-budget": _appended(
         _adds(2), _adds(2) + "    pass\n", "--program mine:main --budget 15s"
+    ),
+    "program-renamed": _edited(_SLOW_TABLE, "host_of", "hosts", _QUICK),
+    "program-renamed-too-slow": _edited(
+        _SLOW_TABLE, "host_of", "hosts", "--program mine:main --budget 10s"
     ),
     "program-late-root": _edited(_WAITS_FOR_ROOT, "seconds=300", "seconds=10", _QUICK),
     "program-class-attribute": _appended(

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from emucoll.harness.scaling.check.decide.endings import is_change_to_blame
-from emucoll.harness.scaling.profile.schema import SizeRun
+from emucoll.harness.scaling.estimate.schema import SizeRun
 
 BASE: dict[str, Any] = {"n": 1024, "cpu_s": 10.0, "peak_rss_bytes": 1000, "reached_s": 5.0}
 

@@ -40,6 +40,8 @@ CASES = {
     "program-hangs-over-sockets": ("inconclusive", "less-checked"),
     "program-both-too-slow": ("inconclusive", "no-projection"),
     "program-edge-of-budget": ("inconclusive", "unfinished-target"),
+    "program-renamed": ("pass", "same-code"),
+    "program-renamed-too-slow": ("inconclusive", "unfinished-target"),
     "program-late-root": ("pass", "bound"),
     "program-class-attribute": ("pass", "bound"),
     "program-exposed-computation": ("fail", "bound"),

@@ -8,6 +8,7 @@ import pytest
 
 from emucoll.harness.results.analysis.curves import LINEAR, QUADRATIC
 from emucoll.harness.results.schema import HotKey
+from emucoll.harness.scaling.estimate.schema import PathSegment
 from emucoll.harness.scaling.profile import known_bottlenecks as known
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.costs import Costs, JobCost
@@ -19,7 +20,7 @@ from emucoll.harness.scaling.profile.known_bottlenecks import (
 )
 from emucoll.harness.scaling.profile.measure import Metric, Series
 from emucoll.harness.scaling.profile.phases import GROUPS, MERGED_GATHERS
-from emucoll.harness.scaling.profile.schema import Finding, PathSegment, ProfileResult
+from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.tables import profile_tables

@@ -14,9 +14,9 @@ import pytest
 
 from emucoll.guard import MEMORY_VARIABLE
 from emucoll.harness import api
-from emucoll.harness.scaling.profile.causes.measure.ladder import Ladder
+from emucoll.harness.scaling.estimate.ladder import Ladder
+from emucoll.harness.scaling.estimate.recording.users_lines import running_line
 from emucoll.harness.scaling.profile.causes.run import follow_causes
-from emucoll.harness.scaling.profile.causes.users_lines import running_line
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
+from emucoll.harness.scaling.estimate.recording.timeouts import Wait
+from emucoll.harness.scaling.estimate.recording.users_lines import Line
+from emucoll.harness.scaling.estimate.trial import Trial
 from emucoll.harness.scaling.profile.causes.decide.timeouts import LongWait, find_long_waits
-from emucoll.harness.scaling.profile.causes.measure.observation import Observation
-from emucoll.harness.scaling.profile.causes.measure.timeouts import Wait
-from emucoll.harness.scaling.profile.causes.users_lines import Line
 
 TARGET, SIZES = 100_000, (64, 128, 256, 512, 1024)
 LINE = Line("mine.py", 5, "main")
@@ -16,8 +16,7 @@ BySize = Callable[[int], float]
 
 def long_waits(seconds: BySize, timeout_s: BySize) -> list[LongWait]:
     runs = [
-        Observation(n=n, ending="finished", waits=[Wait(LINE, seconds(n), timeout_s(n))])
-        for n in SIZES
+        Trial(n=n, ending="finished", waits=[Wait(LINE, seconds(n), timeout_s(n))]) for n in SIZES
     ]
     return list(find_long_waits(runs, TARGET))
 

@@ -13,15 +13,16 @@ import pytest
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.simulation.run import prepare
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.scaling.profile.causes.measure import key_writes, overwrites
-from emucoll.harness.scaling.profile.causes.measure.key_writes import (
+from emucoll.harness.scaling.estimate.recording import key_writes
+from emucoll.harness.scaling.estimate.recording.key_writes import (
     Collision,
     CollisionLog,
     KeyHabits,
     SmallJobLog,
 )
+from emucoll.harness.scaling.estimate.recording.users_lines import Line
+from emucoll.harness.scaling.profile.causes.measure import overwrites
 from emucoll.harness.scaling.profile.causes.measure.overwrites import KeyJudge
-from emucoll.harness.scaling.profile.causes.users_lines import Line
 from emucoll.harness.spec.program import ProgramWorkload
 from emucoll.harness.spec.run import Spec
 

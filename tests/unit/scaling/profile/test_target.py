@@ -12,14 +12,16 @@ from emucoll.guard import MEMORY_VARIABLE
 from emucoll.harness.report.text import render_summary
 from emucoll.harness.results.schema import RunFailed
 from emucoll.harness.runtime.statements import Module
-from emucoll.harness.scaling.profile.causes.measure.branches import (
+from emucoll.harness.scaling.estimate.child.branches import (
     describe_groups_not_run,
     find_branches,
 )
-from emucoll.harness.scaling.profile.causes.measure.sampled import process
-from emucoll.harness.scaling.profile.causes.users_lines import location_of
+from emucoll.harness.scaling.estimate.child.process import run_trial
+from emucoll.harness.scaling.estimate.recording.users_lines import location_of
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.estimate.trial import Request
 from emucoll.harness.scaling.profile.report import build_report
-from emucoll.harness.scaling.profile.schema import ProfileResult, SizeRun
+from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.target_flame_graph import target_svg
 from tests.cli.command import is_sampled_run
@@ -89,8 +91,7 @@ def test_the_stores_work_on_many_keys_belongs_to_the_line_that_sent_them(
     """The calls of other ranks wait behind it, and return first."""
     code = {kind: f"tests.planted.{name}"} | ({"allgather": "none"} if kind == "formation" else {})
     slow_keys = ProfileSpec(n=(8,), target=512, cluster="h100-roce-98k+lookup=1ms", **code)  # type: ignore[arg-type]
-    with process.SampledRun(slow_keys, 512, max_cpu_s=60) as sampled:
-        seen = sampled.wait(lambda *_: True)
+    seen = run_trial(slow_keys.question(), Request(n=512, max_cpu_s=60))
     longest = seen.causes[0]
     assert call in source_at(location_of(longest.cause.site.line))
     # Each of the 64 hosts names 64 keys, of which the first is free.

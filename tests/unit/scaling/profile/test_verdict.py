@@ -5,15 +5,10 @@ from msgspec.structs import replace
 
 from emucoll.harness.report.text import render_full, render_summary
 from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.scaling.estimate.schema import SizeRun
 from emucoll.harness.scaling.profile import known_bottlenecks as known
 from emucoll.harness.scaling.profile.report import build_report
-from emucoll.harness.scaling.profile.schema import (
-    Experiment,
-    Finding,
-    GrowthFigure,
-    ProfileResult,
-    SizeRun,
-)
+from emucoll.harness.scaling.profile.schema import Experiment, Finding, GrowthFigure, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.profile.wording import Wording, describe_growth
 
@@ -155,9 +150,11 @@ def test_the_saving_at_the_target_comes_before_the_small_experiment(
     without_s: float, outcome: str
 ) -> None:
     experiment = Experiment(n=256, with_s=2.0, without_s=without_s)
-    result = replace(PROFILE, verdict=replace(STAGGER, experiment=experiment, saves_s=90.0))
+    saves_s = 90.0 if without_s < 1.9 else None
+    result = replace(PROFILE, verdict=replace(STAGGER, experiment=experiment, saves_s=saves_s))
     text = verdict_of(result)["saving"]
-    assert text.startswith("At 98,304 ranks, removing this cost would save 90 s (projected).")
+    claim = "At 98,304 ranks, removing this cost would save 90 s (projected)."
+    assert text.startswith(claim) == (saves_s is not None)
     assert text.endswith(outcome)
 
 

@@ -9,7 +9,7 @@ import pytest
 from emucoll import api
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.runtime.simulation.times import make_setting
+from emucoll.harness.runtime.simulation.tasks import make_setting
 from emucoll.harness.scaling.project.projection import project, project_init_s
 from emucoll.harness.scaling.project.schema import ProjectResult
 from emucoll.harness.scaling.project.spec import ProjectSpec

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from emucoll.harness.scaling.project.uncertainty import quantile, sample_clusters
+from emucoll.harness.scaling.estimate.projection.uncertainty import quantile, sample_clusters
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.profiles.loader import Value
 

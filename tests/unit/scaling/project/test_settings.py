@@ -12,7 +12,7 @@ from emucoll.api import project
 from emucoll.harness.report.html.sections import page_blocks
 from emucoll.harness.report.model import Table
 from emucoll.harness.report.terminal import text_lines
-from emucoll.harness.scaling.project import projection
+from emucoll.harness.scaling.estimate.projection import designs
 from emucoll.harness.scaling.project.report import build_report
 from emucoll.harness.scaling.project.schema import Failure, ProjectResult
 from emucoll.harness.scaling.project.verdict import verdict
@@ -23,7 +23,7 @@ SHORT_QUEUE = "+somaxconn=1+syn_retries=1+connect_retries=0"
 
 @pytest.fixture(autouse=True)
 def _simulate_only_the_size_that_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(projection, "MIN_SIZES_TO_FIT", 1)
+    monkeypatch.setattr(designs, "MIN_SIZES_TO_FIT", 1)
 
 
 @cache

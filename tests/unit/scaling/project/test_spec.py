@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.project.spec import ProjectSpec, assign_hosts, check
+from emucoll.harness.scaling.project.spec import ProjectSpec, check
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
+from emucoll.harness.spec.profiles.placement import assign_hosts
 from tests.cli.command import CHECKOUT
 
 RACKED = """gpus_per_host = { value = 4, assumption = "some" }

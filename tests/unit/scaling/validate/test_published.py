@@ -4,9 +4,9 @@ import pytest
 
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.report.text import render_full
-from emucoll.harness.runtime.simulation.times import Task, Times
+from emucoll.harness.runtime.simulation.tasks import Task, Times
+from emucoll.harness.scaling.estimate.projection.simulators import Simulators
 from emucoll.harness.scaling.project.published import published_values
-from emucoll.harness.scaling.project.simulate import Simulators
 from emucoll.harness.scaling.validate import published as comparison
 from emucoll.harness.scaling.validate import scoreboard
 from emucoll.harness.scaling.validate.published import (

@@ -11,18 +11,18 @@ from msgspec.structs import replace
 from emucoll.errors import ErrorCode
 from emucoll.harness.exit_codes import WRONG
 from emucoll.harness.results.schema import JobFailure, RunError, RunWarning
-from emucoll.harness.scaling.profile.causes.measure.observation import Observation
-from emucoll.harness.scaling.profile.causes.measure.overwrites import KeyJudge
-from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
-from emucoll.harness.scaling.profile.causes.measure.target import describe_run
-from emucoll.harness.scaling.profile.causes.users_lines import Line
-from emucoll.harness.scaling.profile.schema import SizeRun
-from emucoll.harness.scaling.profile.simulate import SimulationFailed
-from emucoll.harness.scaling.profile.size_runs import (
+from emucoll.harness.scaling.estimate.recording.users_lines import Line
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.estimate.size_runs import (
     describe_failure,
     failed_run,
     is_timeout_or_limit,
 )
+from emucoll.harness.scaling.estimate.trial import Trial
+from emucoll.harness.scaling.estimate.wording import describe_run
+from emucoll.harness.scaling.profile.causes.measure.overwrites import KeyJudge
+from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
+from emucoll.harness.scaling.profile.simulate import SimulationFailed
 
 _CONSEQUENCES = (ErrorCode.HANG, ErrorCode.WRONG_RING)
 """How a run fails far from the line at which a rank's value was lost."""
@@ -32,7 +32,7 @@ class Failures:
     """Why the job of one profile would fail."""
 
     def __init__(
-        self, small: SmallJobs, runs: Sequence[Observation], uneven: Observation | None, entry: Line
+        self, small: SmallJobs, runs: Sequence[Trial], uneven: Trial | None, entry: Line
     ) -> None:
         """`runs` are those of the ladder. A failure of the `uneven` run is not the job's."""
         self._spec = spec = small.spec
@@ -44,13 +44,13 @@ class Failures:
             self._note_largest_failure(runs)
         self._judge_keys(small, [*runs, *filter(None, [uneven])], entry)
 
-    def _note_largest_failure(self, runs: Sequence[Observation]) -> None:
+    def _note_largest_failure(self, runs: Sequence[Trial]) -> None:
         failed = [run for run in runs if run.ending == "failed"]
         if failed and (error := failed[-1].error) is not None:
             self.fails.append(self._job_failure(describe_run(failed[-1])))
             # A timeout or a limit depends on the cluster's model, so it gives no exit code.
             if self.fatal is None and not is_timeout_or_limit(error):
-                spec = self._spec.sampled_run_spec(failed[-1].n)
+                spec = self._spec.question().run_of(failed[-1].n)
                 self.fatal = SimulationFailed.with_error(spec, error, failed[-1].exit_code)
         elif self.fatal is not None:
             self.fails.append(self._job_failure(failed_run(self.fatal.n, self.fatal.plain_error)))
@@ -60,7 +60,7 @@ class Failures:
         size = "" if is_target else f"It fails with {run.n:,} ranks already. "
         return JobFailure(what=f"{size}{run.reason}", location=run.location)
 
-    def _judge_keys(self, small: SmallJobs, runs: Sequence[Observation], entry: Line) -> None:
+    def _judge_keys(self, small: SmallJobs, runs: Sequence[Trial], entry: Line) -> None:
         """Report the largest size at which ranks have overwritten a key that was not theirs."""
         judge = KeyJudge(small.key_habits, entry, is_program=not self._spec.workload.forms_ring)
         by_size = defaultdict(list, small.collisions)

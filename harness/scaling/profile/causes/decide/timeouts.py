@@ -9,9 +9,9 @@ from emucoll.harness.results.analysis.curves import exponent_between
 from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.results.schema import JobFailure, RunWarning
-from emucoll.harness.scaling.profile.causes.measure.observation import Observation
-from emucoll.harness.scaling.profile.causes.users_lines import Line, location_of
-from emucoll.harness.scaling.profile.fits import fit_largest
+from emucoll.harness.scaling.estimate.fits import fit_largest
+from emucoll.harness.scaling.estimate.recording.users_lines import Line, location_of
+from emucoll.harness.scaling.estimate.trial import Trial
 from emucoll.harness.scaling.profile.schema import NEAR_TIMEOUT
 
 _SLOWER_CLUSTER = 2.0
@@ -27,7 +27,7 @@ class LongWait(NamedTuple):
     """Is given if the whole range of the wait lies above the timeout."""
 
 
-def find_long_waits(runs: Sequence[Observation], target: int) -> Iterator[LongWait]:
+def find_long_waits(runs: Sequence[Trial], target: int) -> Iterator[LongWait]:
     """Compare the fitted wait of each line with its timeout, which some programs compute from the
     size. `runs` have finished, and are in ascending order.
     """

@@ -16,9 +16,9 @@ from emucoll.harness.results.analysis.curves import (
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
 from emucoll.harness.runtime.script.lines import is_users_own
-from emucoll.harness.scaling.profile.causes.decide.decision import Breakdown, Impact
-from emucoll.harness.scaling.profile.causes.explain import explanations
-from emucoll.harness.scaling.profile.causes.measure.calls import (
+from emucoll.harness.scaling.estimate.breakdown import Breakdown, Impact
+from emucoll.harness.scaling.estimate.fits import fit_largest
+from emucoll.harness.scaling.estimate.recording.calls import (
     COMPUTE,
     CONNECT,
     LISTEN,
@@ -26,14 +26,16 @@ from emucoll.harness.scaling.profile.causes.measure.calls import (
     Site,
     UsersCode,
 )
+from emucoll.harness.scaling.estimate.recording.causes import CauseTime
+from emucoll.harness.scaling.estimate.recording.source_lines import excerpt
+from emucoll.harness.scaling.estimate.recording.users_lines import Line, location_of
+from emucoll.harness.scaling.estimate.trial import (
+    NOTABLE_S,
+    Trial,
+)
+from emucoll.harness.scaling.profile.causes.explain import explanations
 from emucoll.harness.scaling.profile.causes.measure.experiment import Removal
 from emucoll.harness.scaling.profile.causes.measure.memory import Allocation
-from emucoll.harness.scaling.profile.causes.measure.observation import (
-    NOTABLE_S,
-    Observation,
-)
-from emucoll.harness.scaling.profile.causes.measure.path_times import CauseTime
-from emucoll.harness.scaling.profile.causes.users_lines import Line, location_of
 from emucoll.harness.scaling.profile.costs import (
     MIN_SUPERLINEAR_EXPONENT,
     JobCost,
@@ -41,12 +43,10 @@ from emucoll.harness.scaling.profile.costs import (
     Proof,
     Quantity,
 )
-from emucoll.harness.scaling.profile.fits import fit_largest
 from emucoll.harness.scaling.profile.phases import ALL_PHASES
 from emucoll.harness.scaling.profile.program_lines import Line as CountedLine
 from emucoll.harness.scaling.profile.program_lines import Traffic
 from emucoll.harness.scaling.profile.schema import Experiment
-from emucoll.harness.scaling.profile.source_lines import excerpt
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import Cluster
 
@@ -69,7 +69,7 @@ class CostsOfLines:
         spec: ProfileSpec,
         cluster: Cluster,
         code: UsersCode,
-        runs: Sequence[Observation],
+        runs: Sequence[Trial],
         breakdown: Breakdown,
         lines: Sequence[CountedLine],
     ) -> None:
@@ -143,28 +143,29 @@ class CostsOfLines:
                 return replace(cost, bottleneck=explanations.BACKLOG)
 
     def _proof(self, impact: Impact, removal: Removal | None) -> Proof:
-        """Return the line's own time as its saving, unless the target has run without it."""
-        seconds = impact.time.value
+        """Return the share of a line's time that a run without it has saved, if there was one."""
         if removal is None or removal.cause != impact.cause:
-            return Proof(saves_s=seconds)
+            return Proof()
         _, whole, without = removal
         before_s = {time.cause: time.seconds for time in whole.causes}
-        saved_s, own_s = whole.reached_s - without.reached_s, before_s.get(impact.cause, 0.0)
-        proof = Proof(
-            saves_s=seconds,
-            confirmed=saved_s > own_s / 2 > 0,
-            experiment=Experiment(n=whole.n, with_s=whole.reached_s, without_s=without.reached_s),
-        )
-        if whole.n != self._target:
-            return proof
+        saved_s, own_s = whole.reached_s - without.reached_s, before_s[impact.cause]
+        experiment = Experiment(n=whole.n, with_s=whole.reached_s, without_s=without.reached_s)
+        share_at_target = impact.time.value / self._breakdown.total.value
+        if own_s / whole.reached_s < _MIN_HIDDEN_SHARE * share_at_target:
+            return Proof(experiment=experiment)  # other costs lead there, which says nothing
         gained_s = {
             time.cause: time.seconds - before_s.get(time.cause, 0.0) for time in without.causes
         }
-        hidden = max(gained_s, key=gained_s.__getitem__, default=None)
-        if hidden is not None and gained_s[hidden] > _MIN_HIDDEN_SHARE * own_s:
-            proof = proof._replace(hides=location_of(hidden.site.line))
+        hidden = max(gained_s, key=gained_s.__getitem__, default=impact.cause)
+        is_hiding = gained_s.get(hidden, 0.0) > _MIN_HIDDEN_SHARE * own_s
         # A removal reorders queues, and may so save a little more than the line takes.
-        return proof._replace(saves_s=min(seconds, max(0.0, saved_s)))
+        share = min(1.0, max(0.0, saved_s / own_s))
+        return Proof(
+            saves_s=share * impact.time.value,
+            confirmed=share > 0.5,
+            experiment=experiment,
+            hides=location_of(hidden.site.line) if is_hiding else None,
+        )
 
     def _name_only_rank(self, impact: Impact) -> str | None:
         """Return the one rank that executes a line, if the others do not."""

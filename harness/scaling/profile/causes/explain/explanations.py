@@ -4,15 +4,22 @@ from emucoll.formation.lookup import PROVIDE_ADDRESSES
 from emucoll.harness.formatting import format_size
 from emucoll.harness.results.analysis.curves import ONE
 from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
-from emucoll.harness.scaling.profile.causes.decide.decision import Impact
-from emucoll.harness.scaling.profile.causes.measure.calls import EXCHANGE, SLEEP, Site
-from emucoll.harness.scaling.profile.causes.users_lines import location_of
+from emucoll.harness.scaling.estimate.breakdown import Impact
+from emucoll.harness.scaling.estimate.recording.calls import (
+    CONNECT_PEERS,
+    EXCHANGE,
+    FORM,
+    LOOK_UP,
+    OWN_LOOKUP,
+    SLEEP,
+    Site,
+)
+from emucoll.harness.scaling.estimate.recording.users_lines import location_of
 from emucoll.harness.scaling.profile.known_bottlenecks import (
     LATE_START,
     SUPERLINEAR_TRAFFIC,
     Bottleneck,
 )
-from emucoll.harness.scaling.profile.phases import CONNECT_PEERS, FORM, LOOK_UP, OWN_LOOKUP
 
 _LOCKING_OPERATIONS = ("compare_set", "add", "queue_pop", "lock")
 _READING_OPERATIONS = ("get", "wait", "check")

@@ -2,12 +2,18 @@
 
 from collections.abc import Iterator
 
-from emucoll.harness.scaling.profile.causes.decide.decision import Breakdown
-from emucoll.harness.scaling.profile.causes.measure.calls import SLEEP, Kind
-from emucoll.harness.scaling.profile.causes.measure.observation import Observation
-from emucoll.harness.scaling.profile.causes.measure.path_times import CauseTime
-from emucoll.harness.scaling.profile.causes.users_lines import location_of
-from emucoll.harness.scaling.profile.phases import CONNECT_PEERS, FORM, LOOK_UP, OWN_LOOKUP
+from emucoll.harness.scaling.estimate.breakdown import Breakdown
+from emucoll.harness.scaling.estimate.recording.calls import (
+    CONNECT_PEERS,
+    FORM,
+    LOOK_UP,
+    OWN_LOOKUP,
+    SLEEP,
+    Kind,
+)
+from emucoll.harness.scaling.estimate.recording.causes import CauseTime
+from emucoll.harness.scaling.estimate.recording.users_lines import location_of
+from emucoll.harness.scaling.estimate.trial import Trial
 from emucoll.harness.scaling.profile.schema import SeenStacks, StackTime
 
 _OPERATIONS = {
@@ -36,7 +42,7 @@ def stacks_at_target(breakdown: Breakdown) -> list[StackTime]:
     ]
 
 
-def seen_stacks(largest: Observation, breakdown: Breakdown) -> SeenStacks:
+def seen_stacks(largest: Trial, breakdown: Breakdown) -> SeenStacks:
     """Return what the flame graph shows if the time at the target has no figure. That is the
     largest run that has finished, unless a larger one had to be stopped.
     """

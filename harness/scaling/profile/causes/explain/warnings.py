@@ -3,10 +3,10 @@
 from collections.abc import Iterator, Sequence
 
 from emucoll.harness.results.schema import RunWarning
-from emucoll.harness.scaling.profile.causes.decide.decision import Breakdown
-from emucoll.harness.scaling.profile.causes.measure.observation import Observation
+from emucoll.harness.scaling.estimate.breakdown import Breakdown
+from emucoll.harness.scaling.estimate.recording.users_lines import location_of
+from emucoll.harness.scaling.estimate.trial import Trial
 from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
-from emucoll.harness.scaling.profile.causes.users_lines import location_of
 from emucoll.harness.scaling.profile.schema import TARGET_NOT_SIMULATED, TIMED_IN_SMALL_JOBS
 
 MEMORY_NOT_MEASURED = RunWarning(
@@ -17,7 +17,7 @@ _MAX_REACH = 24
 
 
 def collect_warnings(
-    small: SmallJobs, runs: Sequence[Observation], breakdown: Breakdown
+    small: SmallJobs, runs: Sequence[Trial], breakdown: Breakdown
 ) -> Iterator[RunWarning]:
     """`runs` include the timings."""
     spec = small.spec
@@ -33,7 +33,7 @@ def collect_warnings(
             "give another answer. Your code depends on something that emucoll does not seed, such "
             "as os.urandom, or on state that outlives a run.",
         )
-    largest = max(run.n for run in runs if run.is_finished and run.kind != "timing")
+    largest = max(run.n for run in runs if run.is_finished and run.kind in ("small", "sampled"))
     if largest == spec.target:
         return
     yield RunWarning(

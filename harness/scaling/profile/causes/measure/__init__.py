@@ -1,6 +1,5 @@
-"""Makes the runs of a profile.
+"""Makes the runs that only a profile needs.
 
-`small_jobs` and then `ladder` run growing sizes, each as a `recorded_run`. `timing` times a few
-ranks of the jobs that do not fit, and `experiment` runs one size again without its bottleneck.
-Lines are traced only for `memory`, and to see which `branches` the small jobs take.
+`small_jobs` watches the keys, `memory` traces the lines of some of them, and `experiment` runs one
+size again without its bottleneck.
 """

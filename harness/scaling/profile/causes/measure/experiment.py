@@ -4,12 +4,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
-from emucoll.harness.scaling.profile.causes.measure.calls import STEPS_OF_EMUCOLL
-from emucoll.harness.scaling.profile.causes.measure.ladder import observe_sampled
-from emucoll.harness.scaling.profile.causes.measure.observation import Observation
-from emucoll.harness.scaling.profile.causes.measure.path_times import Cause, CauseTime
-from emucoll.harness.scaling.profile.causes.measure.sampled.process import START_S
-from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.estimate.child.process import run_trial
+from emucoll.harness.scaling.estimate.question import Question
+from emucoll.harness.scaling.estimate.recording.calls import STEPS_OF_EMUCOLL
+from emucoll.harness.scaling.estimate.recording.causes import Cause, CauseTime
+from emucoll.harness.scaling.estimate.trial import Request, Trial
 
 _MAX_RUN_S = 3.0
 """The CPU time of the largest job that is repeated."""
@@ -24,8 +23,8 @@ class Removal(NamedTuple):
     """Two runs of the same size."""
 
     cause: Cause
-    whole: Observation
-    without: Observation
+    whole: Trial
+    without: Trial
 
 
 def _can_remove(time: CauseTime) -> bool:
@@ -35,7 +34,7 @@ def _can_remove(time: CauseTime) -> bool:
 
 
 def run_without(
-    spec: ProfileSpec, runs: Sequence[Observation], times: Sequence[CauseTime]
+    question: Question, runs: Sequence[Trial], times: Sequence[CauseTime]
 ) -> Removal | None:
     """Return the largest quick one of these runs, and the same without the first of the causes that
     can be removed. Changed times may break what the code rightly assumes, so a failure there is not
@@ -48,6 +47,14 @@ def run_without(
     whole = quick[-1]
     if whole.seconds_of(cause) < _MIN_SHARE * whole.reached_s:
         return None
-    max_cpu_s = 2 * START_S + _SLOWDOWN * whole.running_s
-    without = observe_sampled(spec, whole.n, max_cpu_s, lambda *_: None, without=cause.site)
+    max_cpu_s = 2 * question.start_s + _SLOWDOWN * whole.running_s
+    without = run_trial(
+        question,
+        Request(
+            n=whole.n,
+            max_cpu_s=max_cpu_s,
+            without=cause.site,
+            executed_statements=frozenset(whole.executed_statements),
+        ),
+    )
     return Removal(cause, whole, without) if without.is_finished else None

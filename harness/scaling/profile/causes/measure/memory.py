@@ -10,11 +10,11 @@ from emucoll.guard import guarded
 from emucoll.harness.results.analysis.curves import LINEAR, Curve, as_guess, term
 from emucoll.harness.results.analysis.growth import ALLOCATED, fit_growth
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
-from emucoll.harness.scaling.profile.causes.measure.metered_run import usual_ranks
+from emucoll.harness.scaling.estimate.question import usual_ranks
+from emucoll.harness.scaling.estimate.recording.users_lines import Line
+from emucoll.harness.scaling.estimate.trial import Trial
 from emucoll.harness.scaling.profile.causes.measure.meters import LineUse, MemoryMeter
-from emucoll.harness.scaling.profile.causes.measure.observation import Observation
 from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
-from emucoll.harness.scaling.profile.causes.users_lines import Line
 from emucoll.harness.scaling.profile.simulate import SimulationFailed
 from emucoll.harness.spec.resolved import resolve
 from emucoll.imports.copies import UsersModules
@@ -143,7 +143,7 @@ def _fit_allocations(by_size: dict[int, dict[int, list[LineUse]]], target: int) 
 
 
 def with_observed_memory(
-    allocations: list[Allocation], run: Observation | None, target: int
+    allocations: list[Allocation], run: Trial | None, target: int
 ) -> list[Allocation]:
     """Add the memory of a rank that has needed far more at the target than was projected."""
     if run is None or not run.is_finished or run.memory is None:

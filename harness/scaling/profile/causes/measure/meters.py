@@ -11,14 +11,14 @@ from types import FrameType
 from typing import Any, TypeAlias
 
 from emucoll.guard import Guard
-from emucoll.harness.scaling.profile.causes.measure.resumed_frames import watch_resumed_frames
-from emucoll.harness.scaling.profile.causes.users_lines import (
+from emucoll.harness.scaling.estimate.recording.users_lines import (
     Line,
     Owner,
     line_of,
     owner_of,
     users_stack,
 )
+from emucoll.harness.scaling.profile.causes.measure.resumed_frames import watch_resumed_frames
 
 TraceFunction: TypeAlias = Callable[[FrameType, str, Any], Any]
 MAX_LINES_PER_RANK = 3_000_000

@@ -8,14 +8,14 @@ from collections.abc import Iterable
 
 from emucoll.errors import ErrorCode
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.scaling.profile.causes.measure.key_writes import (
+from emucoll.harness.scaling.estimate.recording.key_writes import (
     MAX_SHARDS,
     Collision,
     KeyHabits,
     WriteSite,
     pattern_in,
 )
-from emucoll.harness.scaling.profile.causes.users_lines import Line, location_of
+from emucoll.harness.scaling.estimate.recording.users_lines import Line, location_of
 from emucoll.harness.scaling.profile.schema import SHARED_KEY
 from emucoll.source_files import is_own_file
 from emucoll.wire.tcpstore import Op

@@ -23,25 +23,25 @@ from emucoll.harness.results.failures import error_from_exception
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.scaling.profile.causes.measure.calls import Calls
-from emucoll.harness.scaling.profile.causes.measure.key_writes import (
+from emucoll.harness.scaling.estimate.child.observing import observe, with_allgather_alone
+from emucoll.harness.scaling.estimate.needs import predict
+from emucoll.harness.scaling.estimate.recording.calls import Calls
+from emucoll.harness.scaling.estimate.recording.key_writes import (
     Collision,
     CollisionLog,
     KeyHabits,
     SmallJobLog,
 )
-from emucoll.harness.scaling.profile.causes.measure.metered_run import MeteredRun
+from emucoll.harness.scaling.estimate.recording.metered_run import MeteredRun
+from emucoll.harness.scaling.estimate.recording.recorded_run import RecordedRun
+from emucoll.harness.scaling.estimate.recording.timeouts import Timeouts
+from emucoll.harness.scaling.estimate.recording.users_lines import Line
+from emucoll.harness.scaling.estimate.schema import SizeRun
+from emucoll.harness.scaling.estimate.size_runs import failed_run, uneven_sizes
+from emucoll.harness.scaling.estimate.trial import Trial
 from emucoll.harness.scaling.profile.causes.measure.meters import LineMeter
-from emucoll.harness.scaling.profile.causes.measure.observation import Observation
-from emucoll.harness.scaling.profile.causes.measure.observing import observe
 from emucoll.harness.scaling.profile.causes.measure.overwrites import MAX_SMALL_JOB
-from emucoll.harness.scaling.profile.causes.measure.prediction import predict
-from emucoll.harness.scaling.profile.causes.measure.recorded_run import RecordedRun
-from emucoll.harness.scaling.profile.causes.measure.timeouts import Timeouts
-from emucoll.harness.scaling.profile.causes.users_lines import Line
-from emucoll.harness.scaling.profile.schema import SizeRun
 from emucoll.harness.scaling.profile.simulate import SimulationFailed, setting_of
-from emucoll.harness.scaling.profile.size_runs import failed_run, uneven_sizes
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import Cluster, Setting
 from emucoll.harness.spec.resolved import Resolved, resolve
@@ -58,7 +58,7 @@ class SmallJobs:
 
     def __init__(self, spec: ProfileSpec, cluster: Cluster, report: Callable[[str], None]) -> None:
         self.spec, self.cluster, self.report = spec, cluster, report
-        self.runs: list[Observation] = []
+        self.runs: list[Trial] = []
         """Those that have finished, by ascending size."""
         self.failure: SimulationFailed | None = None
         """That of the size after these."""
@@ -120,9 +120,7 @@ class SmallJobs:
                 run = failed_run(n, failure.plain_error)
             self.uneven_runs.append(run)
 
-    def meter(
-        self, n: int, meter: LineMeter, like: Observation, watches_keys: bool = False
-    ) -> None:
+    def meter(self, n: int, meter: LineMeter, like: Trial, watches_keys: bool = False) -> None:
         """Let a meter watch `n` ranks, which take about as long as those of `like`. Raises
         SimulationFailed and OverLimit.
         """
@@ -158,9 +156,9 @@ class SmallJobs:
                 return False
         return False
 
-    def _observe(self, n: int, max_cpu_s: float, changed: Timeouts | None = None) -> Observation:
+    def _observe(self, n: int, max_cpu_s: float, changed: Timeouts | None = None) -> Trial:
         self.report(f"simulating {n:,} ranks")
-        calls = Calls(self.spec, n)
+        calls = Calls(self.spec.virtual_run_spec(n))
 
         def make_run(resolved: Resolved, setting: Setting) -> RecordedRun:
             run = RecordedRun(resolved, setting, calls)
@@ -171,7 +169,7 @@ class SmallJobs:
         with _locating_in_dry_runs(calls):
             run = self._simulate(n, make_run, max_cpu_s, watches_keys=changed is None)
         cpu_s = thread_time() - began_s
-        seen = observe(run, "finished")
+        seen = with_allgather_alone(observe(run, "finished"), run)
         return msgspec.structs.replace(seen, kind="small", cpu_s=cpu_s, running_s=cpu_s)
 
     def _simulate(
@@ -230,7 +228,7 @@ def _locating_in_dry_runs(calls: Calls) -> Iterator[None]:
         DryRun.locate = None
 
 
-def _is_same(first: Observation, second: Observation) -> bool:
+def _is_same(first: Trial, second: Trial) -> bool:
     # A thread pool joins its threads in the order of their addresses, so ignore waits for locks.
     counts = (
         {(call.location, call.calls) for call in run.calls if call.operation != "lock"}

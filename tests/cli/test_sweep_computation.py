@@ -1,0 +1,84 @@
+"""What a design computes counts in a sweep, also if the target is too slow to run."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.cli.command import Commands
+
+OWN = """\
+from emucoll.formation.tcpstore import TcpStoreRing
+from emucoll.formation.store_client import StoreClient
+
+def choose_peers(nranks):
+    sum(range(nranks * 200))
+
+class SlowLater(TcpStoreRing):
+    async def form(self, rank, job):
+        (await StoreClient.open(rank, job)).close()
+        choose_peers(job.nranks)
+        return await super().form(rank, job)
+
+async def slow(comm):
+    choose_peers(comm.nranks)
+    others = range(1, comm.nranks)
+    if comm.rank:
+        return await comm.sendrecv(0, comm.have)
+    for other in others:
+        await comm.recv(other)
+    for other in others:
+        await comm.send(other, comm.have)
+"""
+
+
+PROGRAMS = """\
+def lean(store, rank, n):
+    store.set(f"address/{rank}", "host")
+    store.get(f"address/{(rank + 1) % n}")
+    store.get(f"address/{(rank - 1) % n}")
+
+def heavy(store, rank, n):
+    store.set(f"address/{rank}", "host")
+    store.get(f"address/{(rank + 1) % n}")
+    sum(range(n * n * 8))
+
+def endless(store, rank, n):
+    while n > 100:
+        pass
+
+def fails_at_target(store, rank, n):
+    assert n < 4096
+"""
+
+
+@pytest.mark.full
+def test_a_slow_formation_and_a_slow_allgather_are_extrapolated_with_their_line(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    (tmp_path / "own.py").write_text(OWN)
+    flags = "-np", 8, "--world", "virtual", "--target", 16384, "--budget", "10s", "--json"
+    designs = "--formation", "tcpstore,own:SlowLater", "--allgather", "ring-bidir,own:slow"
+    rows = emucoll("sweep", *flags, *designs, cwd=tmp_path).document["ranking"]
+    by_name = {row["of"]: row for row in rows}
+    plain = by_name.pop("tcpstore ring-bidir")
+    assert plain["is_best"] and not plain["computing_s"] and len(by_name) == 3
+    for slow in by_name.values():
+        assert slow["extrapolated_from"] and slow["computing_s"] and slow["failure"] is None
+        assert "at own.py:5" in slow["unfinished"]
+
+
+@pytest.mark.ci
+def test_the_program_with_fewer_requests_loses_by_its_computation(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    (tmp_path / "own.py").write_text(PROGRAMS)
+    flags = "-np", 8, "--world", "virtual", "--target", 4096, "--budget", "10s", "--json"
+    designs = "--program", "own:heavy,own:lean,own:endless,own:fails_at_target"
+    lean, heavy, endless, failing = emucoll("sweep", *flags, *designs, cwd=tmp_path).document[
+        "ranking"
+    ]
+    assert (lean["of"], lean["faster_than"]) == ("own:lean", ["own:heavy"])
+    assert heavy["extrapolated_from"] and heavy["computing_s"] > heavy["seconds"] / 2
+    assert (endless["seconds"], endless["failure"]) == (None, None)
+    assert "own.py:12" in endless["unfinished"] or "own.py:13" in endless["unfinished"]
+    assert "with 4,096 ranks, it fails at own.py:16" in failing["failure"]
