@@ -311,17 +311,16 @@ def is_refused_allocation(error: BaseException) -> bool:
     """Return whether the running thread got this exception because it was refused memory. What the
     user's own code raises is its own failure, whatever its type and its words.
     """
-    # A library such as PyTorch raises a type of its own, but leaves the C library's errno behind.
-    numbers = _errno().value, getattr(error, "errno", None)
+    is_refusal = isinstance(error, MemoryError) or getattr(error, "errno", None) == errno.ENOMEM
     innermost = error.__traceback__
     while innermost is not None and innermost.tb_next is not None:
         innermost = innermost.tb_next
     if innermost is not None:
         code = innermost.tb_frame.f_code
-        is_raised = opname[code.co_code[innermost.tb_lasti]] == "RAISE_VARARGS"
-        if is_raised and is_own_file(code.co_filename):
-            return False
-    return isinstance(error, MemoryError) or errno.ENOMEM in numbers
+        if opname[code.co_code[innermost.tb_lasti]] == "RAISE_VARARGS":
+            return is_refusal and not is_own_file(code.co_filename)
+    # Native code such as PyTorch's raises a type of its own, but leaves the C library's errno.
+    return is_refusal or _errno().value == errno.ENOMEM
 
 
 def stop_if_out_of_memory(error: BaseException) -> None:

@@ -400,7 +400,7 @@ def test_the_runs_outlive_a_failed_or_interrupted_projection(
     def fail(*_: object) -> None:
         raise errors.pop()
 
-    monkeypatch.setattr(target, "estimate_all", fail)
+    monkeypatch.setattr(target, "project_all", fail)
     with pytest.raises(RunFailed) as interrupted:
         sweep_rings(tmp_path)
     assert "saved 2 runs" in str(interrupted.value.result.error)

@@ -46,7 +46,6 @@ from emucoll.harness.scaling.check.checkouts.scratch_folders import scratch_fold
 from emucoll.harness.scaling.check.checkouts.script_sources import with_located_script
 from emucoll.harness.scaling.check.checkouts.sources import Checkout, Repository
 from emucoll.harness.scaling.check.checkouts.temporary_checkout import temporary_checkout
-from emucoll.harness.scaling.check.decide.endings import has_finished, largest_fitted_size
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.git_environment import git_environment
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
@@ -249,28 +248,6 @@ class SideBySide:
             self.imports[tree].read_logs(self._hook_folders[tree])
         return results
 
-    def profile_in_all_trees(
-        self, arguments: Sequence[str], on_progress: OnProgress
-    ) -> list[ProfileResult]:
-        """Make the profile with this command line in every tree. Projections are made from the
-        same sizes.
-        """
-        runs = [(tree, arguments) for tree in self.trees]
-        results = self._execute(runs, ProfileResult, on_progress)
-        # Larger sizes change the fits a little, which must not pass for a change of the code. A
-        # failure in a larger simulation is worth keeping, though.
-        sizes = list(map(largest_fitted_size, results))
-        if all(sizes) and all(map(_is_only_projected, results)):
-            limited = (*arguments, "--max-np", str(min(sizes)))
-            for index, tree in enumerate(self.trees):
-                if sizes[index] > min(sizes):
-                    target_run = results[index].target_run
-                    results[index] = self._execute([(tree, limited)], ProfileResult, on_progress)[0]
-                    results[index].target_run = target_run
-        for tree in self.trees:
-            self.imports[tree].read_logs(self._hook_folders[tree])
-        return results
-
     def _execute(
         self,
         runs: Sequence[tuple[Tree, Sequence[str]]],
@@ -371,18 +348,6 @@ class SideBySide:
                     )
             chosen.append(servers[already_chosen])
         return chosen
-
-
-def _is_only_projected(profile: ProfileResult) -> bool:
-    """Return whether the larger runs of a profile have neither finished nor shown anything new."""
-    runs = [*profile.other_runs, *filter(None, [profile.target_run])]
-    has_news = any(not run.is_expected for run in runs) or has_finished(profile)
-    has_failed = any(not failure.is_projected for failure in profile.fails)
-    # Limiting the sizes would lose the timings of larger jobs, which outweigh any change of a fit.
-    fitted_size = largest_fitted_size(profile)
-    computations = (finding for finding in profile.findings if finding.resource == "cpu")
-    has_news |= any((finding.largest_size or 0) > fitted_size for finding in computations)
-    return not has_news and not has_failed and (profile.ok or profile.verdict is None)
 
 
 def working_tree() -> Tree:

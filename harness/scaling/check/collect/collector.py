@@ -108,10 +108,10 @@ class Collector:
             # Small runs exchange their cores too often to be asked for their progress as well.
             is_small = first.spec in (run.spec for run in self.evidence.spec.runs)
             results = self.side_by_side.run(runs, None if is_small else report)
-        elif request.sides == BOTH_SIDES:
-            results = self.side_by_side.profile_in_all_trees(first, report)
         else:
-            results = self.side_by_side.profile([(self.trees[request.sides[0]], first)], report)
+            results = self.side_by_side.profile(
+                [(self.trees[side], first) for side, _ in jobs], report
+            )
         self._done = end
         return results
 

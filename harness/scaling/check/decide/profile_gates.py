@@ -128,7 +128,9 @@ def _why_within_ranges(profiles: Profiles, metric: str, excess_s: float) -> str 
 def may_be_noise(result: GateResult, profiles: Profiles) -> bool:
     """Return whether a gate may have failed only because this machine was slower for a while."""
     candidate, bound = result.candidate, result.bound
-    if result.metric not in (WAITING, COMPUTATION) or candidate is None or bound is None:
+    if result.metric not in (WAITING, COMPUTATION):
+        return False
+    if not (isinstance(candidate, float) and isinstance(bound, float)):
         return False
     if result.metric == COMPUTATION:
         return candidate <= CERTAIN_FACTOR * bound

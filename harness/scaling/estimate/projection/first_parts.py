@@ -10,6 +10,7 @@ from dataclasses import replace
 import msgspec
 
 from emucoll.collectives import CoroutineAllGather
+from emucoll.collectives.driver import PEER_CHUNK_BYTES
 from emucoll.collectives.dry_run import MAX_MESSAGES
 from emucoll.harness.runtime.simulation.tasks import Task, Times, without_allgather
 from emucoll.harness.scaling.estimate.question import TARGET_BUDGET_S, Question, ask
@@ -17,6 +18,9 @@ from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 from emucoll.harness.spec.workloads import workload_of
 from emucoll.loading import is_path
+
+_MAX_WRITES = 30_000_000
+"""A schedule with peers is simulated write by write, and so many take about half a minute."""
 
 
 def needs_trials(task: Task) -> bool:
@@ -32,10 +36,13 @@ def needs_trials(task: Task) -> bool:
 
 
 def _has_allgather_for_trials(spec: Spec) -> bool:
+    n = spec.nranks
     for gather in resolve(spec).plan.gathers:
         if isinstance(gather.schedule, CoroutineAllGather):
             is_own = is_path(spec.allgather or "")
-            return is_own or gather.schedule.estimate_messages(spec.nranks) > MAX_MESSAGES
+            return is_own or gather.schedule.estimate_messages(n) > MAX_MESSAGES
+        if n * n * gather.record_bytes > _MAX_WRITES * PEER_CHUNK_BYTES and gather.has_peers(n):
+            return True
     return False
 
 

@@ -19,8 +19,9 @@ from emucoll.harness.runtime.processes.pool import Limits, ProcessPool
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.runtime.simulation.groups import GroupProjection
 from emucoll.harness.runtime.simulation.script_times import time_script
-from emucoll.harness.runtime.simulation.tasks import Task, Times
+from emucoll.harness.runtime.simulation.tasks import Task, Times, without_allgather
 from emucoll.harness.runtime.simulation.times import group_phases, time_all_ranks
+from emucoll.harness.scaling.estimate.child.process import OnStatus, run_trial
 from emucoll.harness.scaling.estimate.conclude import Estimate
 from emucoll.harness.scaling.estimate.projection.first_parts import (
     all_ranks_part,
@@ -33,6 +34,7 @@ from emucoll.harness.scaling.estimate.projection.first_parts import (
 from emucoll.harness.scaling.estimate.projection.phases import times_of
 from emucoll.harness.scaling.estimate.question import Question
 from emucoll.harness.scaling.estimate.search import estimate
+from emucoll.harness.scaling.estimate.trial import Request, Trial
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import NO_ALLGATHER
@@ -75,6 +77,23 @@ class _Progress:
         with self._lock:
             self._shares[index] = max(self._shares[index], share)
             self._report(float(np.average(self._shares, weights=self._ranks)))
+
+
+class _SharingFormations:
+    """Makes trials, and the run of a formation alone only once for all its AllGathers."""
+
+    def __init__(self) -> None:
+        self._trials: dict[bytes, Trial] = {}
+        self._lock = Lock()
+
+    def __call__(self, question: Question, request: Request, on_status: OnStatus) -> Trial:
+        if not request.is_only_formation:
+            return run_trial(question, request, on_status)
+        key = msgspec.json.encode((without_allgather(question.run), question.rank_order))
+        with self._lock:
+            if key not in self._trials:
+                self._trials[key] = run_trial(question, request, on_status)
+            return self._trials[key]
 
 
 class Simulators(ProcessPool):
@@ -124,8 +143,10 @@ class Simulators(ProcessPool):
         }
         plain = [index for index in range(len(distinct)) if index not in questions]
 
+        runner = _SharingFormations()
+
         def make_estimate(index: int, question: Question) -> Estimate:
-            made = estimate(question, lambda _, share: progress.note(index, share))
+            made = estimate(question, lambda _, share: progress.note(index, share), run=runner)
             progress.note(index, 1.0)
             return made
 
