@@ -116,6 +116,8 @@ def break_down(runs: Sequence[Trial], target: int, surprise: Trial | None = None
         else:
             growth = fit_largest(seconds, target, is_measured=seen.cause.activity == "computation")
             time = growth.estimate(target)
+            if (most_s := _most_s(seen.cause, runs, target)) < time.high and seen is not culprit:
+                time = Amount(min(time.low, most_s / 2), min(time.value, most_s), most_s)
         least_s = max(_least_s(seen.cause, run) for run in runs)
         impact = Impact(seen, n, seconds, growth, time, least_s)
         if seen is culprit:
@@ -147,7 +149,8 @@ def _candidates(
     """Return each cause as the largest run that has it shows it, with the size of that run. A
     computation counts even if the job has not had to wait for it yet.
     """
-    found = {time.cause: (time, largest.n) for time in map(_as_cause, largest.busiest_ranks)}
+    notable = (each for each in largest.busiest_ranks if each.all_ranks_s > NOTABLE_S)
+    found = {time.cause: (time, largest.n) for time in map(_as_cause, notable)}
     found |= {time.cause: (time, largest.n) for time in largest.causes}
     for run in timings:
         parallel = (each for each in run.busiest_ranks if not largest.is_serial(each.stack[-1]))
@@ -194,6 +197,22 @@ def _seconds_by_size(cause: Cause, runs: Sequence[Trial]) -> dict[int, float]:
         share = path_s[jobs[-1].n] / work_s[jobs[-1].n]
         return {n: path_s[n] if path_s[n] > CLEAR_S else share * work_s[n] for n in work_s}
     return rank_seconds(runs, line)
+
+
+def _most_s(cause: Cause, runs: Sequence[Trial], target: int) -> float:
+    """Return a bound for a line that ranks of the target have passed with hardly any samples,
+    as the end of that line or of a later one in its function shows.
+    """
+    line, last = cause.site.line, runs[-1]
+    if cause.activity != "computation" or (last.kind, last.n) != ("timing", target):
+        return math.inf
+    if any(run.is_serial(line) for run in runs):
+        return math.inf
+    brief = last.computation_at(line)
+    for timed in (each.stack[-1] for each in last.busiest_ranks if each.is_complete):
+        if (timed.file, timed.function) == (line.file, line.function) and timed >= line:
+            return NOTABLE_S + (0.0 if brief is None else brief.seconds)
+    return math.inf
 
 
 def _least_s(cause: Cause, run: Trial) -> float:

@@ -6,7 +6,7 @@ computation on a few of its ranks, and a built-in formation without the AllGathe
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -15,9 +15,11 @@ from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.scaling.estimate.ladder import ERROR_FACTOR, Ladder
 from emucoll.harness.scaling.estimate.needs import predict_rank_s
 from emucoll.harness.scaling.estimate.question import Question, usual_ranks
+from emucoll.harness.scaling.estimate.recording.users_lines import Line
 from emucoll.harness.scaling.estimate.trial import (
     CLEAR_S,
     NOTABLE_S,
+    SAMPLE_INTERVAL_S,
     BusiestRank,
     Request,
     Timing,
@@ -37,6 +39,8 @@ _MIN_SHARE = 0.1
 """The share of a run's computation from which on a line is worth waiting for."""
 _MAX_SLOWDOWN = 8
 """How much slower than predicted a line may get when its data outgrows a cache."""
+_PARALLEL_FACTOR = 4
+"""A chain of the leaders of hosts has an eighth of the ranks, and a sample may double a time."""
 _SEARCH_S = 4.0
 """The CPU time in which a timing may reach its lines, before anything is known about that."""
 
@@ -78,6 +82,7 @@ class _Climb:
         self._sizes = _sizes(question)
         sampled = [trial for trial in ladder.trials if trial.kind == "sampled"]
         self._tried = {trial.n for trial in sampled}
+        self._uncharged = frozenset(line for run in sampled for line in _lines_of_all_ranks(run))
         self._demanded = sorted(question.sizes) if question.demands_sizes else []
         steps = (trial for trial in sampled if trial.n not in (*self._demanded, question.target))
         self._left_s = time_for_steps_s(question) - sum(trial.cpu_s for trial in steps)
@@ -122,7 +127,8 @@ class _Climb:
         if question.runs_target and n == question.target:
             return Request(n=n, max_cpu_s=question.budget_s)
         expected_s = self._ladder.need(n).cpu_s
-        return Request(n=n, max_cpu_s=max(self._left_s / 2, ERROR_FACTOR * expected_s))
+        max_cpu_s = max(self._left_s / 2, ERROR_FACTOR * expected_s)
+        return Request(n=n, max_cpu_s=max_cpu_s, uncharged_lines=self._uncharged)
 
     def _may_go_to_target(self) -> bool:
         """Return whether the target is clearly affordable, and near enough to be sure of that."""
@@ -163,8 +169,22 @@ class _Climb:
             wanted = [n for n in (*wanted, 3 * largest.n // 4, 7 * largest.n // 8) if n > below]
         # Smaller jobs take less than the largest has, and without them there is no answer at all.
         allowed_s = max(self._left_s, largest.cpu_s)
-        untried = (n for n in wanted if n not in self._tried)
+        # A run from before those lines were known is made once more.
+        repeated = {trial.n for trial in self._ladder.trials if trial.uncharged_lines}
+        done = self._tried & repeated if largest.uncharged_lines else self._tried
+        untried = (n for n in wanted if n not in done)
         return next((n for n in untried if self._ladder.fits(n, allowed_s)), None)
+
+
+def _lines_of_all_ranks(run: Trial) -> Iterator[Line]:
+    """Yield the lines at which all ranks compute side by side. Their time is added to the waits
+    anyway. Within a small job, its noise would only break up the queues that a large job has.
+    """
+    for each in run.busiest_ranks if run.is_finished else ():
+        is_everywhere = _PARALLEL_FACTOR * each.all_ranks_s > run.n * each.seconds
+        is_at_once = each.all_ranks_s > max(CLEAR_S, _PARALLEL_FACTOR * run.reached_s)
+        if is_everywhere and is_at_once and not each.is_shared_import:
+            yield each.stack[-1]
 
 
 def _next_formation(ladder: Ladder) -> Request | None:
@@ -226,7 +246,7 @@ def _slow_lines(runs: Sequence[Trial], n: int) -> list[tuple[BusiestRank, int]]:
         if each.all_ranks_s > min_s
         and not each.is_shared_import
         and not any(run.is_serial(each.stack[-1]) for run in runs)
-        and predict_rank_s(runs, each.stack[-1], n) > NOTABLE_S
+        and predict_rank_s(runs, each.stack[-1], n) > SAMPLE_INTERVAL_S
     ]
 
 

@@ -46,6 +46,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     """If it is given, the run only times some ranks."""
     without: Site | None = None
     """A site whose sleeps, computation and messages take no time."""
+    uncharged_lines: frozenset[Line] = frozenset()
+    """Lines whose computation is sampled, but takes no virtual time."""
     executed_statements: frozenset[tuple[str, int]] = frozenset()
     """Those that earlier trials have seen run. A mark there would only slow a loop down."""
 
@@ -115,6 +117,8 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     busy: Stack = ()
     """Where the simulation has lately spent most of this machine's time."""
     busiest_ranks: list[BusiestRank] = []
+    uncharged_lines: frozenset[Line] = frozenset()
+    """See Request."""
     moved_lines: list[tuple[Line, Line]] = []
     """The lines that have got the samples of an earlier one, each with that one."""
     calls: list[ProgramCall] = []

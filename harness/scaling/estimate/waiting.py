@@ -1,7 +1,8 @@
 """Extrapolates the times of messages, servers and sleeps to the target. This module is pure.
 
-Each line is fitted by itself, so that a cost shows which is still small but grows fast. Where lines
-share one resource, its total is steadier than their shares of it, and so decides their sum.
+Each line is fitted by itself, so that a cost shows which is still small but grows fast. But lines
+trade their shares of a queue, and the path may take other round trips at each size. Their total is
+steadier, and so decides their sum.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -48,8 +49,8 @@ def extrapolate_waiting(
     """
     waits = [time for time in runs[-1].causes if time.cause.activity != "computation"]
     fitted = {time.cause: _fit_cause(time, runs, target) for time in waits}
-    for shares_resource in (_is_in_queue_of_server, _is_of_allgather):
-        sharing = {cause: each for cause, each in fitted.items() if shares_resource(each.seen)}
+    for belongs in (_is_other_traffic, _is_of_allgather):
+        sharing = {cause: each for cause, each in fitted.items() if belongs(each.seen)}
         fitted |= _fit_together(sharing, runs, target)
     if formation_s:
         steps = {c: each for c, each in fitted.items() if c.site.operation in (FORM, START_SKEW)}
@@ -61,8 +62,8 @@ def _is_of_allgather(time: CauseTime) -> bool:
     return time.cause.site.operation in (EXCHANGE, CONNECT_PEERS)
 
 
-def _is_in_queue_of_server(time: CauseTime) -> bool:
-    return time.kind in ("store-cpu", "root-cpu") and not time.is_polling
+def _is_other_traffic(time: CauseTime) -> bool:
+    return time.cause.activity == "traffic" and not (time.is_polling or _is_of_allgather(time))
 
 
 def _fit_sum(
@@ -113,7 +114,7 @@ def _fit_cause(seen: CauseTime, runs: Sequence[Trial], target: int) -> Fitted:
 def _fit_together(
     sharing: dict[Cause, Fitted], runs: Sequence[Trial], target: int
 ) -> dict[Cause, Fitted]:
-    """Return the causes of one resource with its fitted total. Return none if that total hides the
+    """Return some causes with their fitted total. Return none if that total hides the
     faster growth of a line, or if it supports no figure.
     """
     if len(sharing) < 2 or len(runs) < MIN_POINTS:

@@ -80,6 +80,7 @@ def run_trial(question: Question, request: Request, on_status: OnStatus = lambda
         trial = _Watcher(child, order).wait(on_status)
     finally:
         child.kill()
+    trial = replace(trial, uncharged_lines=request.uncharged_lines)
     if request.is_only_formation:
         return replace(trial, kind="formation")
     return trial if request.timing is None else replace(trial, kind="timing")

@@ -241,6 +241,10 @@ class SampledSimulation:
             assert DryRun.current is not None
             self._dry_run_charges.append(Computed(DryRun.current.operations, rank, stack, seconds))
             return
+        if not self._request.uncharged_lines.isdisjoint(
+            (stack[-1], self._sampler.refined(stack)[-1])
+        ):
+            return
         held_back_s = self._held_back_s[stack]
         held_back_s[rank] += seconds
         # A sample stands for 4 ms, which may be longer than a whole small job takes.

@@ -49,15 +49,17 @@ class Scripted:
         busiest = []
         if rank_s:
             computes = Cause(Site(COMPUTES, COMPUTE), "computation")
-            causes.append(CauseTime(computes, [Part((), "computation", rank_s)]))
+            if COMPUTES not in request.uncharged_lines:
+                causes.append(CauseTime(computes, [Part((), "computation", rank_s)]))
             busiest.append(BusiestRank((COMPUTES,), 0, rank_s, False, ranks * rank_s, ranks))
         return Trial(
             n=n,
             ending="stopped" if is_stopped else "finished",
             kind="timing" if timing else "sampled",
-            reached_s=self.waiting_s(n) + rank_s,
+            reached_s=sum(time.seconds for time in causes),
             causes=[] if timing else causes,
             busiest_ranks=busiest,
+            uncharged_lines=request.uncharged_lines,
             work=min(simulating_s, cpu_s) / EVENT_S,
             cpu_s=cpu_s,
             running_s=cpu_s,

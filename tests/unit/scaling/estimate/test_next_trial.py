@@ -14,6 +14,7 @@ from emucoll.harness.scaling.estimate.wording import describe_target, explain_un
 from emucoll.harness.spec.run import Spec
 from tests.unit.scaling.estimate.scripted import (
     BUDGET_S,
+    COMPUTES,
     EVENT_S,
     MAX_BYTES,
     PROGRAM,
@@ -92,6 +93,11 @@ def test_computation_that_keeps_the_target_from_running_is_timed_there(rank_s: f
     assert made.waiting_s() == pytest.approx(1e-4 * TARGET)
     assert made.total.value == pytest.approx(made.computing_s() + made.waiting_s())
     assert "mostly at mine.py:9" in str(explain_unfinished(made))
+
+
+def test_the_waits_are_fitted_to_runs_in_which_parallel_computation_takes_no_time() -> None:
+    fitted = Scripted(rank_s=lambda n: 2e-5 * n).estimate(budget_s=120).ladder.finished()[-3:]
+    assert len(fitted) == 3 and all(run.uncharged_lines == {COMPUTES} for run in fitted)
 
 
 @pytest.mark.parametrize(("stops", "sizes"), [(False, [6144, 24_576, 98_304]), (True, [6144])])

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from emucoll.harness.runtime.ranks.state import DOWNTIME, START_SKEW
 from emucoll.harness.scaling.estimate.child.process import run_trial
 from emucoll.harness.scaling.estimate.question import Question
@@ -45,16 +47,14 @@ def run_without(
     if cause is None or not quick:
         return None
     whole = quick[-1]
-    if whole.seconds_of(cause) < _MIN_SHARE * whole.reached_s:
-        return None
-    max_cpu_s = 2 * question.start_s + _SLOWDOWN * whole.running_s
-    without = run_trial(
-        question,
-        Request(
-            n=whole.n,
-            max_cpu_s=max_cpu_s,
-            without=cause.site,
-            executed_statements=frozenset(whole.executed_statements),
-        ),
+    request = Request(
+        n=whole.n,
+        max_cpu_s=2 * question.start_s + _SLOWDOWN * whole.running_s,
+        executed_statements=frozenset(whole.executed_statements),
     )
+    if whole.uncharged_lines:
+        whole = run_trial(question, request)
+    if not whole.is_finished or whole.seconds_of(cause) <= _MIN_SHARE * whole.reached_s:
+        return None
+    without = run_trial(question, replace(request, without=cause.site))
     return Removal(cause, whole, without) if without.is_finished else None
