@@ -56,9 +56,9 @@ def rank(
                 for other in comparison[index + 1 :]
                 if other.nranks == standing.nranks and not is_close(standing, other)
             ]
-            # One that is slower than a clear loser is no winner, however uncertain its time is.
-            follows_best = index == 0 or ranking[comparison[index - 1].of].is_best
-            is_best = follows_best and standing.of not in ranking[comparison[0].of].faster_than
+            # One that follows a clear loser is no winner, however uncertain its own time is.
+            earlier = [ranking[other.of] for other in comparison[:index]]
+            is_best = all(row.is_best and standing.of not in row.faster_than for row in earlier)
             ranking[standing.of] = replace(standing, is_best=is_best, faster_than=slower)
     return list(ranking.values())
 

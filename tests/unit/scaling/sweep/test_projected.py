@@ -62,3 +62,10 @@ def test_a_design_without_a_figure_comes_last_and_is_not_ruled_out() -> None:
     endless = Projected(Times(0.0, {}, {}, has_failed=True, unfinished="It did not finish."))
     first, last = ranked(endless=endless, other=design(0.004))
     assert first.is_best and (last.seconds, last.failure) == (None, None) and last.unfinished
+
+
+def test_an_uncertain_leader_does_not_take_a_clear_loser_into_the_first_place() -> None:
+    vague = design(0.0076)
+    vague.stages_s["allgather"][:] *= np.geomspace(2, 0.5, len(CLUSTERS))
+    rows = ranked(vague=vague, second=design(0.0085), third=design(0.011))
+    assert [row.is_best for row in rows] == [True, True, False]
