@@ -42,6 +42,7 @@ nav:
       - topics/scripts.md
       - topics/files.md
       - topics/real-nccl.md
+      - topics/estimates.md
       - topics/profiling.md
       - topics/check-files.md
       - topics/check-base.md
