@@ -22,11 +22,10 @@ _SEEDS = {"program": 108, "formation": 109, "allgather": 110}
 def _commands(kind: str, nranks: int, record_bytes: int | None) -> Iterator[list[str]]:
     code, n = [f"--{kind}", "mine:design"], str(nranks)
     records = [] if record_bytes is None else ["--record-bytes", str(record_bytes)]
-    alone = ["--allgather", "none"] if kind == "formation" else []
-    yield ["run", "--world", "virtual", "-np", n, *code, *records, *alone]
-    yield ["sweep", "-np", "16", "--target", n, "--out", "../sweep", *code, *records, *alone]
+    yield ["run", "--world", "virtual", "-np", n, *code, *records]
+    yield ["sweep", "-np", "16", "--target", n, "--out", "../sweep", *code, *records]
     if kind != "program":
-        yield ["project", "-np", n, *code, *records, *alone]
+        yield ["project", "-np", n, *code, *records]
     yield ["profile", "--target", n, *code, *records]
     if record_bytes in (None, 28):  # a default check has no other size of records
         yield ["check", "--base", "main", "--target", n, *code]
