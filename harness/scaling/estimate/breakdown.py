@@ -21,7 +21,10 @@ from emucoll.harness.scaling.estimate.trial import (
     BusiestRank,
     Trial,
 )
-from emucoll.harness.scaling.estimate.waiting import extrapolate_waiting, with_allgather_by_itself
+from emucoll.harness.scaling.estimate.waiting import (
+    extrapolate_waiting,
+    with_allgathers_by_themselves,
+)
 
 MAX_SPAN = 10.0
 """A range whose ends differ by more than this factor is no answer."""
@@ -98,7 +101,7 @@ def break_down(runs: Sequence[Trial], target: int, surprise: Trial | None = None
         return Breakdown(impacts, Amount.exactly(largest.reached_s))
 
     formation_s = next((run.reached_s for run in runs if run.kind == "formation"), 0.0)
-    runs = [with_allgather_by_itself(run) for run in runs if run.kind != "formation"]
+    runs = with_allgathers_by_themselves([run for run in runs if run.kind != "formation"])
     finished = [run for run in runs if run.is_finished and run.kind != "timing"]
     largest, waiting = finished[-1], extrapolate_waiting(finished, target, formation_s)
     timings = [_complete_part(run) for run in runs if run.kind == "timing"]

@@ -32,13 +32,29 @@ class Fitted(NamedTuple):
     time: Amount
 
 
-def with_allgather_by_itself(run: Trial) -> Trial:
-    """Return a run whose AllGather has the causes that can be extrapolated."""
-    if not run.allgather_alone:
-        return run
-    others = [time for time in run.causes if not _is_of_allgather(time)]
-    causes = sorted([*others, *run.allgather_alone], key=lambda time: -time.seconds)
-    return replace(run, causes=causes)
+def with_allgathers_by_themselves(runs: Sequence[Trial]) -> list[Trial]:
+    """Return the runs with those causes of their AllGather that can be extrapolated. Early ranks
+    take some steps while others still look up their peers, and the largest run shows how many.
+    """
+    largest = next((run for run in runs[::-1] if run.allgather_alone), None)
+    if largest is None:
+        return list(runs)
+    on_path_s = sum(time.seconds for time in largest.causes if _is_of_allgather(time))
+    exposed_s = max(on_path_s, largest.allgather_s or 0.0)
+    share = min(1.0, exposed_s / sum(time.seconds for time in largest.allgather_alone))
+
+    def exposed(time: CauseTime) -> CauseTime:
+        parts = (
+            p._replace(seconds=share * p.seconds) if p.kind != "bytes" else p for p in time.parts
+        )
+        return time._replace(parts=list(parts))
+
+    def by_itself(run: Trial) -> Trial:
+        others = [time for time in run.causes if not _is_of_allgather(time)]
+        causes = [*others, *map(exposed, run.allgather_alone)]
+        return replace(run, causes=sorted(causes, key=lambda time: -time.seconds))
+
+    return [by_itself(run) if run.allgather_alone else run for run in runs]
 
 
 def extrapolate_waiting(

@@ -118,7 +118,7 @@ def _describe_quickest_allgather(comparison: Comparison) -> str | None:
     text = f"Choose {first.of}."
     if second.is_best:
         best = [standing.of for standing in comparison.standings if standing.is_best]
-        text = f"There is no clear winner. {join_words(best)} are within the model's uncertainty."
+        text = f"No AllGather clearly wins. {join_words(best)} are within the model's uncertainty."
     elif any(row.seconds is None and not row.failure for row in comparison.standings):
         text = f"Of those that were ranked, {first.of} leads."
     text += (

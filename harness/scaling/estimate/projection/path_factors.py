@@ -18,9 +18,11 @@ from emucoll.harness.scaling.estimate.projection.uncertainty import (
     stratified_sample,
 )
 from emucoll.harness.scaling.estimate.recording.calls import CONNECT, EXCHANGE, FORM, LOOK_UP
+from emucoll.harness.scaling.estimate.trial import Trial
 from emucoll.sim.cost import Costs
 
-_OPENING_OPERATIONS = (CONNECT, "open", "accept", FORM, LOOK_UP)
+_ACCEPTS_PER_READ = {CONNECT: 1.0, "open": 1.0, "accept": 1.0, FORM: 1 / 3, LOOK_UP: 1 / 2}
+"""A built-in formation greets the store, writes and reads. A lookup only writes and reads."""
 
 
 def stage_factors(
@@ -28,9 +30,9 @@ def stage_factors(
 ) -> Array:
     """Return the factor by which each variant changes the time of a stage."""
     varied_s, nominal_s = np.zeros(len(variants)), 0.0
-    link_load = estimate.ladder.finished()[-1].link_load
+    run = estimate.ladder.finished()[-1]
     for time in _with_bytes_apart(estimate, stage):
-        prices = np.array([_price(time, costs, link_load) for costs in (nominal, *variants)])
+        prices = np.array([_price(time, costs, run) for costs in (nominal, *variants)])
         varied_s += time.seconds * (prices[1:] / prices[0] if prices[0] else 1.0)
         nominal_s += time.seconds
     return varied_s / nominal_s if nominal_s else np.ones(len(variants))
@@ -67,9 +69,18 @@ def _with_bytes_apart(estimate: Estimate, stage: Stage) -> list[PathTime]:
     return [*(time for time in times if time.operation != EXCHANGE), *exchanges]
 
 
-def _price(time: PathTime, costs: Costs, link_load: float) -> float:
+def _keeps_connections(run: Trial) -> bool:
+    """Return whether the ranks are still connected to the store when they have formed."""
+    formed = None if run.times is None else run.times.formed
+    return formed is not None and formed.store_connections == run.n
+
+
+def _price(time: PathTime, costs: Costs, run: Trial) -> float:
     """Return the seconds of one unit of the work that a part of the path consists of."""
-    accept_s = costs.accept_s if time.operation.startswith(_OPENING_OPERATIONS) else 0.0
+    shares = (share for name, share in _ACCEPTS_PER_READ.items() if time.operation.startswith(name))
+    accept_s = costs.accept_s * next(shares, 0.0)
+    if time.operation == LOOK_UP and _keeps_connections(run):
+        accept_s = 0.0
     match time.kind:
         case "store-cpu":
             return accept_s + (costs.store_read_s or costs.recv_s) + costs.send_s
@@ -80,7 +91,7 @@ def _price(time: PathTime, costs: Costs, link_load: float) -> float:
         case "cpu":
             return accept_s + costs.recv_s + costs.send_s
         case "bytes" if time.operation == EXCHANGE:
-            return max(costs.byte_s, link_load * costs.link_byte_s)
+            return max(costs.byte_s, run.link_load * costs.link_byte_s)
         case "bytes" | "store-bytes":
             return costs.byte_s
         case "latency":

@@ -82,11 +82,13 @@ def _extrapolated(estimate: Estimate, largest: Times) -> Times:
     ladder, n = estimate.ladder, estimate.ladder.question.target
     phase_s = exclusive_times(largest)
     longest_s = dict(largest.longest_s)
+    # Phases are those of the mean rank, which ends before the last one.
+    mean_share = min(1.0, sum(phase_s.values()) / largest.total_s) if largest.total_s else 1.0
     for stage in STAGES:
         names = [name for name in phase_s if stage_of(name, largest) == stage]
         factor = estimate.waiting_s(stage) / (sum(phase_s[name] for name in names) or 1.0)
         for name in names:
-            phase_s[name] *= factor
+            phase_s[name] *= mean_share * factor
             longest_s[name] = factor * longest_s.get(name, 0.0)
     if ladder.formation is not None and ladder.formation.times is not None:
         longest_s |= ladder.formation.times.longest_s

@@ -53,6 +53,8 @@ def test_the_computation_that_has_risen_is_blamed_and_not_the_longest() -> None:
     profile = profile_of("hidden_loop", max_size=LARGE)
     computation = next(finding for finding in profile.findings if finding.resource == "cpu")
 
+    computation = replace(computation, at_target_low=None, at_target_high=None)
+
     def with_lines(**seconds: float) -> ProfileResult:
         findings = [
             replace(computation, source_line=name, location=f"{name}.py:1", at_target=line_s)

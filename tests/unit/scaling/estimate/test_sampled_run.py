@@ -58,7 +58,7 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 
 def die_once_it_runs(cpu_s, status):
     if status.events:
-        [child] = psutil.Process().children()
+        [child] = (p for p in psutil.Process().children() if run_trial.__module__ in p.cmdline())
         print(child.pid, flush=True)
         # An answer that is still due would end the child, too, because nobody could read it.
         until_s = child.cpu_times().user + 0.5
