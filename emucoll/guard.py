@@ -181,7 +181,7 @@ class Guard:
         self, max_cpu_s: float, max_bytes: float, on_limit: Callable[[OverLimit], NoReturn] | None
     ) -> None:
         """See `guarded`."""
-        self._max_cpu_s, self._max_bytes, self._on_limit = max_cpu_s, max_bytes, on_limit
+        self._max_cpu_s, self.max_bytes, self._on_limit = max_cpu_s, max_bytes, on_limit
         self._began_s = process_time()
         self._gauges = _open_gauges(os.getpid())
         self._shared_before_bytes = memory_watcher.shared_bytes(self._gauges[1])
@@ -206,10 +206,10 @@ class Guard:
     def in_force(self) -> Iterator[None]:
         """Set the watcher's limit and the timer for the time of a block."""
         with ExitStack() as undo:
-            if self._max_bytes < math.inf:
+            if self.max_bytes < math.inf:
                 self._page = start_watcher(os.getpid())
                 self._page[STAGE], self._page[SHARED_BEFORE] = WATCHING, self._shared_before_bytes
-                self._page[LIMIT] = int(self._others_bytes + self._max_bytes)
+                self._page[LIMIT] = int(self._others_bytes + self.max_bytes)
                 undo.callback(self._end_watch)
             with suppress(OSError):  # there is no stdout
                 self._stdout = os.dup(1)
@@ -264,17 +264,14 @@ class Guard:
 
     def _has_used_up_memory(self) -> bool:
         """Return whether the code has reached its limit, or the machine its reserve."""
-        if (
-            self.was_refused
-            or self._used_bytes - self._others_bytes > _STOP_SHARE * self._max_bytes
-        ):
+        if self.was_refused or self._used_bytes - self._others_bytes > _STOP_SHARE * self.max_bytes:
             return True
         has_grown = self._used_bytes > self._reserve_read_at_bytes + _RESERVE_STEP_BYTES
-        if has_grown and self._max_bytes < math.inf:
+        if has_grown and self.max_bytes < math.inf:
             self._reserve_read_at_bytes = self._used_bytes
             # The new context is that of no rank, so it has the real files.
             if Context().run(_free_bytes) < self._reserve_bytes < math.inf:
-                self._max_bytes = self._used_bytes  # the error says how much there was
+                self.max_bytes = self._used_bytes  # the error says how much there was
                 return True
         return False
 
@@ -294,7 +291,7 @@ class Guard:
         line = _most_common(self._growth_bytes)
         if error is not None:
             line = self._innermost_line(reversed(list(walk_tb(error.__traceback__)))) or line
-        need = f"needed more than {self._max_bytes / 2**30:.2g} GiB of memory"
+        need = f"needed more than {self.max_bytes / 2**30:.2g} GiB of memory"
         self._stop(OverLimit(need, line, OverLimit.MEMORY))
 
     def _stop(self, error: OverLimit) -> NoReturn:

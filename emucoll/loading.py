@@ -39,6 +39,8 @@ from emucoll.plans.validation import mistakes
 from emucoll.private_files import importing_users_code
 from emucoll.programs.modules import FirstImport, first_question
 from emucoll.programs.program import Program
+from emucoll.sharing.reuse import USERS_MODULES
+from emucoll.sharing.rewriting import rewriting_imports
 from emucoll.source_files import installed_path, is_own_file, is_users_file, loaded_files
 from emucoll.wire.nccl import CheckInLayout
 
@@ -97,8 +99,6 @@ _folder = ""
 """The folder that `look_in` added to the search path; error messages name it."""
 _imported_with: dict[str, set[str]] = {}
 """For each module that the user has named, the modules that its import has added."""
-_users_modules: dict[str, UsersModules] = {}
-"""For each of these that has code for ranks, all of the user's modules that belong to it."""
 
 
 def has_imported_users_code() -> bool:
@@ -331,7 +331,7 @@ def _find_instance(attribute: str, module: ModuleType) -> Any:
 def _separate_formation(formation: Formation, module_name: str, find: Finder) -> None:
     """Let each rank run a formation of its own, if the class is the user's."""
     if not type(formation).__module__.startswith("emucoll."):
-        own = OwnFormation(_users_modules[module_name], sys.modules[module_name], find)
+        own = OwnFormation(USERS_MODULES[module_name], sys.modules[module_name], find)
         register_formation(formation, own)
 
 
@@ -339,7 +339,7 @@ def _separate_allgather(
     allgather: CoroutineAllGather, module_name: str, find: Finder
 ) -> CoroutineAllGather:
     """Return an AllGather whose ranks have modules of their own, if they need them."""
-    modules = _users_modules[module_name]
+    modules = USERS_MODULES[module_name]
     if modules.copied_because is None:
         return allgather
 
@@ -369,7 +369,7 @@ def _with_own_algorithms(path: str, plan: Plan) -> Plan:
 
 def users_modules(module_names: Iterable[str], are_copied: bool) -> list[UsersModules]:
     """Return the copied or the shared modules of the code that was loaded from these modules."""
-    loaded = filter(None, map(_users_modules.get, dict.fromkeys(module_names)))
+    loaded = filter(None, map(USERS_MODULES.get, dict.fromkeys(module_names)))
     return [modules for modules in loaded if (modules.copied_because is not None) == are_copied]
 
 
@@ -378,7 +378,7 @@ def _import_for_ranks(kind: str, path: str) -> UsersModules:
     Undecided if they can neither share it nor have copies.
     """
     module_name = path.partition(":")[0]
-    with (first_import := FirstImport(module_name)).watching():
+    with (first_import := FirstImport(module_name)).watching(), rewriting_imports():
         began_s = thread_time()
         _import_module(kind, path, module_name)
         import_s, imported = thread_time() - began_s, imported_with([module_name])
@@ -397,7 +397,7 @@ def _import_for_ranks(kind: str, path: str) -> UsersModules:
             "and emucoll emulates only the threads of a --program\n"
             "Start it only outside of emucoll, or let each rank start an asyncio task instead."
         )
-    _users_modules[module_name] = modules
+    USERS_MODULES[module_name] = modules
     return modules
 
 

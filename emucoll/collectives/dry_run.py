@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 from contextvars import ContextVar
+from itertools import dropwhile
 from typing import Any, ClassVar, TypeAlias
 
 from emucoll.collectives.blocks import Blocks
@@ -32,7 +33,8 @@ from emucoll.errors import AlgorithmError, OverLimit, TooManyMessages
 from emucoll.guard import guarded, interrupted_line, stop_if_out_of_memory
 from emucoll.hosts import RanksPerHost
 from emucoll.private_files import dry_running_users_code
-from emucoll.source_files import name_line
+from emucoll.sharing.reuse import Sharing
+from emucoll.source_files import is_users_file, name_line
 from emucoll.watchdog import CHECKS, Stuck, interrupt_when_stuck
 
 MAX_MESSAGES = 10_000_000
@@ -197,6 +199,7 @@ class DryRun:
                 warnings.catch_warnings(record=True) as self._warnings,
                 redirect_stdout(sys.stderr),
                 guarded(),
+                Sharing().active(),
             ):
                 warnings.filterwarnings("always", message=".*was never awaited")
                 self._run_ranks()
@@ -376,9 +379,11 @@ def too_many_messages(name: str, nranks: int, amount: str) -> TooManyMessages:
 
 
 def _frames_of_algorithm(error: BaseException) -> list[traceback.FrameSummary]:
-    return [
-        frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename != __file__
+    """Leave out emucoll's frames that lead to the function, as for a rank with its own modules."""
+    frames = [
+        each for each in traceback.extract_tb(error.__traceback__) if each.filename != __file__
     ]
+    return list(dropwhile(lambda frame: not is_users_file(frame.filename), frames)) or frames
 
 
 def _traceback(error: BaseException) -> str:

@@ -110,6 +110,8 @@ class UsersModules:
         files = own_modules(roots, is_library)
         files = {name: file for name, file in files.items() if file.endswith(".py")}
         files.pop("__main__", None)  # it is emucoll, or the script that has called emucoll
+        self.files = files
+        """The source of each module by its name, including those that are not imported yet."""
         self.copied_because = find_state(files)
         """The variable or the line that may give ranks a state; None if they share the modules."""
         self.copy_bytes = 0

@@ -7,34 +7,29 @@ statement before each statement of interest.
 import ast
 import builtins
 from collections.abc import Callable, Iterable
-from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import CodeType
 
 from emucoll.harness.runtime.statements import Module
-from emucoll.source_files import is_own_file
+from emucoll.sharing.rewriting import FURTHER_REWRITERS, parse_statements
 
 _EXECUTED = "__emucoll_executed__"
 
 
+def _place_of(node: ast.stmt) -> tuple[int | None, ...]:
+    return node.lineno, node.col_offset, node.end_lineno, node.end_col_offset
+
+
 class _Marker(ast.NodeTransformer):
-    def __init__(self, file: str, chosen: set[ast.stmt]) -> None:
-        self._file, self._chosen = file, chosen
+    def __init__(self, file: str, chosen: Iterable[ast.stmt]) -> None:
+        self._file, self._chosen = file, set(map(_place_of, chosen))
 
     def visit(self, node: ast.AST) -> ast.AST | list[ast.stmt]:
         if isinstance(node, ast.expr):
             return node
         self.generic_visit(node)
-        if not isinstance(node, ast.stmt) or node not in self._chosen:
+        if not isinstance(node, ast.stmt) or _place_of(node) not in self._chosen:
             return node
-        return [_parse_at(f"{_EXECUTED}.add({(self._file, node.lineno)!r})", node), node]
-
-
-def _parse_at(source: str, place: ast.stmt) -> ast.stmt:
-    statement = ast.parse(source).body[0]
-    for part in ast.walk(statement):
-        ast.copy_location(part, place)
-    return statement
+        return [*parse_statements(f"{_EXECUTED}.add({(self._file, node.lineno)!r})", node), node]
 
 
 def mark_at_import(choose: Callable[[Module], Iterable[ast.stmt]]) -> set[tuple[str, int]]:
@@ -43,18 +38,9 @@ def mark_at_import(choose: Callable[[Module], Iterable[ast.stmt]]) -> set[tuple[
     """
     executed: set[tuple[str, int]] = set()
     setattr(builtins, _EXECUTED, executed)
-    get_code = SourceFileLoader.get_code
 
-    def get_marked_code(loader: SourceFileLoader, name: str) -> CodeType | None:
-        file = loader.get_filename(name)
-        if not is_own_file(file):
-            return get_code(loader, name)
-        module = Module(Path(file))
-        chosen = set(choose(module))
-        if not chosen:
-            return get_code(loader, name)
-        _Marker(file, chosen).visit(module.tree)
-        return loader.source_to_code(module.tree, file)  # where a check adds its own marks
+    def mark(file: str, tree: ast.Module) -> None:
+        _Marker(file, choose(Module(Path(file)))).visit(tree)
 
-    SourceFileLoader.get_code = get_marked_code  # type: ignore[assignment, method-assign]
+    FURTHER_REWRITERS.append(mark)
     return executed

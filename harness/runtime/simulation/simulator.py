@@ -72,6 +72,7 @@ from emucoll.programs.direct_connection import DirectConnection
 from emucoll.programs.ports import SimulatedPorts
 from emucoll.programs.process import Stopped
 from emucoll.rank import Job, Rank
+from emucoll.sharing.reuse import Sharing
 from emucoll.sim.network import VirtualNetwork
 from emucoll.sim.path import Path
 from emucoll.sim.rounds import Times
@@ -121,10 +122,18 @@ class VirtualRun(SimulatedCluster):
 
         coroutines = (gather for gather in self.plan.gathers if gather.is_coroutine)
         replays = any(is_vectorized(self.spec, self.setting, gather) for gather in coroutines)
-        with simulating(self.outcome.files, self.spec.private_files, replays) as self.files:
+        with (
+            simulating(self.outcome.files, self.spec.private_files, replays) as self.files,
+            Sharing().active() as sharing,
+        ):
+            sharing.on_time = self._add_to_turn
             self._simulate(has_users_code=True)
         reject_if_disk_is_full(self.outcome)
         return self.outcome
+
+    def _add_to_turn(self, seconds: float) -> None:
+        if self._program is not None:
+            self._program.shared.exclude_from_turn(-seconds)
 
     def _simulate(self, has_users_code: bool) -> Outcome:
         with (

@@ -50,6 +50,8 @@ class Times(NamedTuple):
     """Why the job did not run to its end, in sentences."""
     computing_s: float = 0.0
     """The part of `total_s` in which the job waits for the user's own computation."""
+    shared: Sequence[str] = ()
+    """The places whose result was computed once for many ranks."""
     counts: Mapping[str, int] = {}
     """What all ranks together do in each part, such as `allgather.bytes` or `program.requests`.
     A formation has counts only if it was simulated alone, event by event.

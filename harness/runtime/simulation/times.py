@@ -101,6 +101,7 @@ def read_times(
         computing_s=earlier.computing_s,
         extrapolated_from=earlier.extrapolated_from,
         unfinished=earlier.unfinished,
+        shared=earlier.shared,
         counts={**earlier.counts, **count_work(resolved, result.work.ranks)},
     )
 

@@ -77,7 +77,8 @@ def run_revisions(
 
             # The brief profiles of a check end too early to give a computation's time a figure.
             arguments = ("profile", *profiled[0].profile_options(DEFAULT_TARGET))
-            svg = difference_svg(*side_by_side.profile_in_all_trees(arguments, report))
+            commands = [(tree, arguments) for tree in side_by_side.trees]
+            svg = difference_svg(*side_by_side.profile(commands, report))
     warnings = [*libraries.warnings(), *([NO_DIFFERENCE] if profiled and svg is None else [])]
     # Each side is a set of several runs, like the result of a sweep.
     base_runs, candidate_runs = (

@@ -21,6 +21,8 @@ _MAX_POWER = 3.0
 _CLEAR_PROCESS_S, _CLEAR_BYTES = 0.5, 30e6
 """What a new process must need for its growth to show. It loads some code whatever its size."""
 _FITTED_RUNS = 4
+_MOSTLY_SHARED = 20
+"""Work that each host does once saves less than this factor, and grows with the number of hosts."""
 
 
 class Need(NamedTuple):
@@ -65,12 +67,16 @@ def _simulating_s(runs: Sequence[Trial], n: int) -> float:
 
 
 def _all_ranks_s(runs: Sequence[Trial], line: Line, n: int) -> float:
+    computed = runs[-1].computation_at(line)
+    if computed is not None and computed.reused_s > _MOSTLY_SHARED * computed.executed_s:
+        # A result is computed a few times while that is quick, and otherwise once.
+        return max(computed.executed_s, 2 * predict_rank_s(runs, line, n))
     return _sum_s(runs[-1], line) * float((n / runs[-1].n) ** _power(runs, line))
 
 
 def _sum_s(run: Trial, line: Line) -> float:
     computed = run.computation_at(line)
-    return 0.0 if computed is None else computed.all_ranks_s
+    return 0.0 if computed is None else computed.executed_s
 
 
 def _power(runs: Sequence[Trial], line: Line) -> float:

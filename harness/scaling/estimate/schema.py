@@ -36,6 +36,8 @@ class SizeRun(msgspec.Struct, frozen=True, kw_only=True):
     """Only in results of 0.9.0 and earlier: the statements that most ranks have left out."""
     timed_ranks: list[int] = []
     """The ranks that have executed them. The others were charged their time."""
+    shared: list[str] = []
+    """The places whose result was computed once for many ranks, as `file:line`."""
     counts: dict[str, int] = {}
     """In a finished run, what all ranks together have done in your code, such as `allgather.bytes`
     or `program.requests`.

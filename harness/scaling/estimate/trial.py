@@ -67,6 +67,13 @@ class BusiestRank(NamedTuple):
     """False if the run has ended while a rank might still have had more to do there."""
     is_shared_import: bool = False
     """Whether the line has run once, in an import that the ranks share, and counts for each."""
+    reused_s: float = 0.0
+    """The part of `all_ranks_s` that ranks were charged for results that they did not compute."""
+
+    @property
+    def executed_s(self) -> float:
+        """The CPU time that the line has taken on this machine."""
+        return max(0.0, self.all_ranks_s - self.reused_s)
 
 
 class MemoryOfRank(NamedTuple):
@@ -117,6 +124,8 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     busy: Stack = ()
     """Where the simulation has lately spent most of this machine's time."""
     busiest_ranks: list[BusiestRank] = []
+    shared: list[str] = []
+    """See SizeRun."""
     uncharged_lines: frozenset[Line] = frozenset()
     """See Request."""
     moved_lines: list[tuple[Line, Line]] = []
@@ -154,7 +163,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     @property
     def executed_s(self) -> float:
         """The CPU time that the user's own code has taken in all ranks."""
-        return sum(each.all_ranks_s for each in self.busiest_ranks if not each.is_shared_import)
+        return sum(each.executed_s for each in self.busiest_ranks if not each.is_shared_import)
 
     def seconds_of(self, cause: Cause) -> float:
         """Return the time of a cause on the critical path."""
@@ -190,8 +199,13 @@ def _with_moved_lines(run: Trial, moves: Mapping[Line, Line]) -> Trial:
         *callers, line = each.stack
         line = moves.get(line, line)
         # Where both lines have samples, the one with most of them stands for both.
-        first = busiest.get(line, each._replace(stack=(*callers, line), all_ranks_s=0.0))
-        busiest[line] = first._replace(all_ranks_s=first.all_ranks_s + each.all_ranks_s)
+        first = busiest.get(
+            line, each._replace(stack=(*callers, line), all_ranks_s=0.0, reused_s=0.0)
+        )
+        busiest[line] = first._replace(
+            all_ranks_s=first.all_ranks_s + each.all_ranks_s,
+            reused_s=first.reused_s + each.reused_s,
+        )
     causes: dict[Cause, CauseTime] = {}
     for time in run.causes:
         cause, (line, operation) = time.cause, time.cause.site

@@ -48,6 +48,7 @@ def describe_run(trial: Trial, is_expected: bool = True) -> SizeRun:
     return replace(
         run,
         reached_s=trial.reached_s,
+        shared=trial.shared,
         counts=trial.counts,
         sends=trial.sends,
         computing_s=dict(computing_s),
@@ -127,6 +128,16 @@ def describe_skipped(run: SizeRun) -> str:
     """Return what a stored run of 0.9.0 or earlier has left out."""
     ranks = pluralize(len(run.timed_ranks), "rank")
     return f"With {run.n:,} ranks, only {ranks} executed {join_words(run.skipped)}."
+
+
+def describe_shared(places: Sequence[str]) -> list[str]:
+    """Return a sentence on the results that ranks have shared, if there are any."""
+    if not places:
+        return []
+    return [
+        f"Ranks with equal inputs shared the result of {join_words(places)}, and each was charged "
+        "its time."
+    ]
 
 
 def describe_request(request: Request) -> str:

@@ -5,7 +5,11 @@ import math
 from emucoll.harness.formatting import format_duration, pluralize
 from emucoll.harness.report.model import Statement, labelled
 from emucoll.harness.results.schema import JobFailure
-from emucoll.harness.scaling.estimate.wording import describe_skipped, describe_unfinished
+from emucoll.harness.scaling.estimate.wording import (
+    describe_shared,
+    describe_skipped,
+    describe_unfinished,
+)
 from emucoll.harness.scaling.profile.job_stacks import REST
 from emucoll.harness.scaling.profile.phases import parse_group_phase
 from emucoll.harness.scaling.profile.schema import (
@@ -183,6 +187,7 @@ def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:
             statements.append(Statement("", command, is_command=True))
     texts = [describe_unfinished(run) for run in result.other_runs if run.outcome != "finished"]
     texts += [describe_skipped(target_run)] if target_run and target_run.skipped else []
+    texts += describe_shared(target_run.shared if target_run else ())
     texts += [warning.text for warning in result.warnings if warning.code == TIMED_IN_SMALL_JOBS]
     statements += [Statement("", text) for text in (*texts, *result.unseen_branches)]
     return [statements[0]._replace(label="limits"), *statements[1:]] if statements else []

@@ -7,7 +7,7 @@ from emucoll.formation.lookup import LARGE_SHARE_OF_LOOKUP, PROVIDE_ADDRESSES
 from emucoll.harness.formatting import as_sentence, format_duration, join_words, pluralize
 from emucoll.harness.report.model import Row, Statement, Table, labelled
 from emucoll.harness.results.schema import MIN_RATIO
-from emucoll.harness.scaling.estimate.wording import describe_extrapolation
+from emucoll.harness.scaling.estimate.wording import describe_extrapolation, describe_shared
 from emucoll.harness.scaling.project.verdict import (
     ERROR_ON_CLUSTERS,
     NOTABLE_SHARE,
@@ -57,6 +57,7 @@ def describe_choice(
             text = f"With {comparison.conditions}, by {describe_times(comparison.standings)}:"
         table = _ranking_table(comparison, by_runs if is_projected else ())
         tables.append(Statement("" if tables else "ranking", text, table=table, keeps_table=True))
+    shared = list(dict.fromkeys(place for standing in ranking for place in standing.shared))
     failures = (
         f"{standing.of} is ruled out: {standing.failure}."
         for standing in ranking
@@ -64,7 +65,7 @@ def describe_choice(
     )
     return [
         *labelled("best" if is_projected else "fastest", leads),
-        *labelled("time", [*times, *_describe_lookup(comparisons)]),
+        *labelled("time", [*times, *_describe_lookup(comparisons), *describe_shared(shared)]),
         *tables,
         *labelled("limits", (_describe_unfinished(row) for row in ranking if row.unfinished)),
         *labelled("avoid", failures),

@@ -205,6 +205,7 @@ def _with_projection(standing: Standing, projected: Projected) -> Standing:
         low_s=low_s,
         high_s=high_s,
         computing_s=times.computing_s,
+        shared=list(times.shared),
         formation_s=times.formation_s,
         lookup_s=times.lookup_s,
         has_store_lookup=times.has_store_lookup,

@@ -83,6 +83,8 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     """The upper end of that interval, or else the slowest repeat."""
     computing_s: float | None = None
     """The part of the projected time in which the job waits for your code's own computation."""
+    shared: list[str] = []
+    """The places whose result was computed once for many ranks, as `file:line`."""
     allgather_s: float | None = None
     """The ranks' mean projected time in the AllGather, from when the last rank begins it."""
     formation_s: float | None = None

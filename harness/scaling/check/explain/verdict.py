@@ -25,6 +25,7 @@ from emucoll.harness.scaling.check.schema import (
     CheckResult,
     GateResult,
 )
+from emucoll.harness.scaling.estimate.wording import describe_shared
 
 _OUTCOMES = {"pass": "passed", "fail": "failed", "inconclusive": "could not be decided"}
 _MOVES_SHOWN = 3
@@ -116,7 +117,11 @@ def build_verdict(
     statements += labelled("better", map(_describe_move, better[:_MOVES_SHOWN]))
     statements += labelled("moved", map(_describe_move, others[:_MOVES_SHOWN]))
     statements += labelled("rule", (f"{rule}: {RULES[rule]}" for rule in _deciding_rules(result)))
-    statements += [Statement("ran", sides), *labelled("limits", result.not_checked)]
+    shared = describe_shared(result.target_run.shared if result.target_run else ())
+    statements += [
+        Statement("ran", " ".join([sides, *shared])),
+        *labelled("limits", result.not_checked),
+    ]
     if result.error is not None and result.error.next is not None:
         statements.append(Statement("next", result.error.next))
     return statements

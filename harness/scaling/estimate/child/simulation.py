@@ -43,6 +43,7 @@ from emucoll.harness.scaling.estimate.child.samplers import (
     CpuSampler,
     find_busiest_ranks,
 )
+from emucoll.harness.scaling.estimate.child.shared_work import SharedWork, describe_sites
 from emucoll.harness.scaling.estimate.question import Question
 from emucoll.harness.scaling.estimate.recording.calls import COMPUTE, Call, Calls, Site
 from emucoll.harness.scaling.estimate.recording.causes import Step
@@ -50,6 +51,7 @@ from emucoll.harness.scaling.estimate.recording.key_writes import CollisionLog
 from emucoll.harness.scaling.estimate.recording.recorded_run import RecordedRun
 from emucoll.harness.scaling.estimate.recording.timeouts import Timeouts
 from emucoll.harness.scaling.estimate.recording.users_lines import (
+    Line,
     Stack,
     location_of,
 )
@@ -63,8 +65,10 @@ from emucoll.harness.scaling.estimate.trial import (
     Status,
     Trial,
 )
-from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.profiles.clusters import Setting
+from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.loading import users_modules
+from emucoll.sharing.reuse import Reuse, Sharing
 
 STOP = signal.SIGUSR1
 """The signal with which the parent asks for what a run has shown so far."""
@@ -129,6 +133,11 @@ class SampledSimulation:
         """By rank and stack. Unlike the held bytes of each rank, these never fall."""
         self._held_bytes: Counter[int] = Counter()
         self._peak_bytes: Counter[int] = Counter()
+        self._sharing, self._shared_work = Sharing(on_reuse=self._note_reuse), SharedWork()
+        self._reused_s: dict[Stack, float] = defaultdict(float)
+        """The part of all ranks' computation that they have not executed."""
+        self._holders: set[tuple[int | None, object]] = set()
+        """The ranks that have been charged the memory of a site's result, each with the site."""
 
     def _running_rank(self) -> int | None:
         if self._run is not None:
@@ -152,24 +161,8 @@ class SampledSimulation:
             self._keep_shared_imports(resolved.workload.user_modules)
             DryRun.locate = self._calls.in_dry_run
             self._began_s, self._began_bytes = process_time(), rss_bytes()
-            with allow_long_turns(2 * self._request.max_cpu_s):
-                validate_run(resolved)
-            for gather in resolved.plan.gathers:
-                if not isinstance(gather.schedule, CoroutineAllGather):
-                    continue
-                if is_vectorized(spec, setting, gather):
-                    self._script = gather.schedule.script(spec.nranks)
-                    self._remove_messages(self._script)
-                else:  # the ranks will run it again
-                    self._computed_s.clear()
-            run = _Run(resolved, setting, self._calls, self._request.without)
-            run.import_s = dict(self._import_s)
-            run.on_first_fault = self._computed_s.clear
-            run.trace.on_store_request = self._collisions.note
-            run.on_end = self._end_with_outcome
-            run.timeouts = None if self._request.n == question.target else Timeouts()
-            self._run = run
-            run.run()
+            with self._sharing.active():
+                self._simulate(resolved, setting)
         except OverLimit:  # one rank has computed for twice the budget, or is blocked
             self.end("stopped")
         except EmucollError as error:
@@ -179,6 +172,27 @@ class SampledSimulation:
             exit_code = exit_code_for_error(error)
             self.end(ending, error=error_from_exception(error), exit_code=exit_code)
         self._end_with_outcome()
+
+    def _simulate(self, resolved: Resolved, setting: Setting) -> None:
+        question, spec = self._question, self._spec
+        with allow_long_turns(2 * self._request.max_cpu_s):
+            validate_run(resolved)
+        for gather in resolved.plan.gathers:
+            if not isinstance(gather.schedule, CoroutineAllGather):
+                continue
+            if is_vectorized(spec, setting, gather):
+                self._script = gather.schedule.script(spec.nranks)
+                self._remove_messages(self._script)
+            else:  # the ranks will run it again
+                self._computed_s.clear()
+        run = _Run(resolved, setting, self._calls, self._request.without)
+        run.import_s = dict(self._import_s)
+        run.on_first_fault = self._computed_s.clear
+        run.trace.on_store_request = self._collisions.note
+        run.on_end = self._end_with_outcome
+        run.timeouts = None if self._request.n == question.target else Timeouts()
+        self._run = run
+        run.run()
 
     def _keep_shared_imports(self, module_names: list[str]) -> None:
         """A rank that imports its own copy of a module is sampled while it does so."""
@@ -237,6 +251,7 @@ class SampledSimulation:
         if rank is None:
             return
         self._computed_s[stack][rank] += seconds
+        self._shared_work.note(self._sharing.running_sites(), stack, seconds)
         if run is None:
             assert DryRun.current is not None
             self._dry_run_charges.append(Computed(DryRun.current.operations, rank, stack, seconds))
@@ -251,6 +266,20 @@ class SampledSimulation:
         if self._charged_s[stack] + seconds > NOTABLE_S:
             run.compute(rank, stack, held_back_s.pop(rank))
         self._charged_s[stack] += seconds
+
+    def _note_reuse(self, reuse: Reuse) -> None:
+        """Charge the running rank for a result that another has computed."""
+        self._is_in_handler = True  # a sample would change the same tables
+        shares, rank = self._shared_work.divide(reuse), self._running_rank()
+        for stack, seconds in shares:
+            self._reused_s[stack] += seconds
+            self._note_sample(stack, seconds)
+        # It is unknown when the rank would free the result, so a repeated one counts once.
+        is_large = rank is not None and reuse.size_bytes > _MIN_ALLOCATED_BYTES
+        if is_large and (rank, reuse.site) not in self._holders:
+            self._holders.add((rank, reuse.site))
+            self._note_memory(shares[0][0], reuse.size_bytes)
+        self._is_in_handler = False
 
     def _note_memory(self, stack: Stack, growth_bytes: int) -> None:
         """Attribute a large change of memory to the running rank."""
@@ -297,6 +326,7 @@ class SampledSimulation:
             return []
         # A long chain would collect the single samples of thousands of ranks that compute briefly.
         clear = {s for s, by_rank in self._computed_s.items() if max(by_rank.values()) > CLEAR_S}
+        clear |= self._reused_s.keys()
         without = self._request.without
         computations = [
             computed
@@ -324,6 +354,10 @@ class SampledSimulation:
             if ending == "finished" and needs_phases:
                 fields["times"] = read_times(run, collect_result(run, 0.0, 0.0), needs_leads=True)
         busiest = find_busiest_ranks(self._computed_s, refined, self._request.n)
+        reused_s = Counter[Line]()
+        for stack, seconds in self._reused_s.items():
+            reused_s[refined(stack)[-1]] += seconds  # type: ignore[assignment]
+        busiest = [each._replace(reused_s=reused_s[each.stack[-1]]) for each in busiest]
         for each in find_busiest_ranks({s: {0: t} for s, t in self._import_s.items()}, refined, 1):
             busiest.append(each._replace(is_alone=False, is_shared_import=True))
         memory = None
@@ -335,6 +369,7 @@ class SampledSimulation:
             trial,
             busy=self._sampler.busiest_stack(),
             busiest_ranks=busiest,
+            shared=describe_sites(self._sharing.saved_s()),
             moved_lines=self._sampler.moved_lines(),
             collisions=self._collisions.collisions(has_finished=ending == "finished"),
             memory=memory,

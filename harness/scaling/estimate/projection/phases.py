@@ -55,7 +55,9 @@ def times_of(estimate: Estimate) -> Times:
         return Times(0.0, {}, {}, has_failed=True, unfinished=explain_unfinished(estimate))
     largest = ladder.finished()[-1]
     if ladder.has_finished_target:
-        return times_of_run(largest)._replace(computing_s=estimate.computing_s())
+        return times_of_run(largest)._replace(
+            computing_s=estimate.computing_s(), shared=largest.shared
+        )
     return _extrapolated(estimate, times_of_run(largest))
 
 

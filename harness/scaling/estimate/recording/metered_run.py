@@ -1,10 +1,12 @@
 """A simulation that tells a meter when the code of each rank begins and ends to run."""
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.ranks.program import ProgramRanks
 from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
@@ -13,6 +15,7 @@ from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.programs.process import Shared
 from emucoll.rank import Job, Rank
+from emucoll.sharing.reuse import Sharing
 
 
 class Meter(Protocol):
@@ -50,6 +53,11 @@ class MeteredRun(VirtualRun):
             self._turns = TaskTurns(self.loop, meter.begin_turn, lambda _: meter.end_turn())
         self.on_end: Callable[[], None] = lambda: None
         """Is called when the last rank has returned, before emucoll cleans up."""
+
+    def run(self) -> Outcome:
+        """See VirtualRun. A meter has to see what each rank does by itself."""
+        with Sharing(slow_s=math.inf).active():
+            return super().run()
 
     def _make_program(self, make_ranks: Callable[..., ProgramRanks], job: Job) -> ProgramRanks:
         make_shared = partial(_MeteredShared, meter=self._meter)

@@ -1,0 +1,395 @@
+"""Keeps the results of sites during a simulation, and hands them to ranks with equal inputs."""
+
+import builtins
+import math
+import sys
+from collections import ChainMap, OrderedDict
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from statistics import median_low
+from time import thread_time
+from types import FrameType
+from typing import Any, ClassVar, NamedTuple
+
+from emucoll.guard import Guard
+from emucoll.imports.copies import UsersModules, present_turn
+from emucoll.sharing import rewriting
+from emucoll.sharing.definitions import Program
+from emucoll.sharing.effects import COLLECTIONS, LARGE, Constant, Inputs
+from emucoll.sharing.portable import is_closed
+from emucoll.sharing.reads import reads_of_site
+from emucoll.sharing.shapes import Description
+from emucoll.sharing.sites import Site
+from emucoll.sharing.sources import NotShareable, Source
+from emucoll.sharing.uses import prove_unchanged
+from emucoll.source_files import parse_source
+
+USERS_MODULES: dict[str, UsersModules] = {}
+"""For each module with code for ranks that the user has named, all that belong to it."""
+SLOW_S = 1e-4
+"""The time from which a site is worth sharing. Finding a result takes about a third of it."""
+_TRIES = 64
+"""A site is switched off if it is quick for so many evaluations."""
+_MAX_REFUSALS = 8
+_MAX_WASTED_S, _MAX_WASTED_SHARE = 0.2, 0.01
+"""What the keys of a site may cost beyond what they save, and as a share of its evaluations."""
+_MEASUREMENTS, _MIN_MEASURED_S, _ENOUGH_MEASURED_S = 5, 0.1, 3.0
+"""A result is timed so often, and until its site has samples for a profile, unless it is slow."""
+_MAX_FIRST_PARTS = 1000
+"""The size of a key for a site that may well be quick."""
+_MAX_BYTES, _MAX_SHARE_OF_MEMORY = 2**29, 1 / 8
+_ENTRY_BYTES, _CONSTANT_BYTES = 1000, 200
+_UNBOUND = object()
+
+
+class Reuse(NamedTuple):
+    """What a rank has been spared."""
+
+    site: Site
+    frame: FrameType
+    seconds: float
+    size_bytes: int
+
+
+class _Key:
+    """The inputs of an evaluation, which are hashed only once."""
+
+    __slots__ = ("_hash", "_tokens")
+
+    def __init__(self, tokens: tuple[object, ...]) -> None:
+        self._tokens, self._hash = tokens, hash(tokens)
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is _Key and self._tokens == other._tokens
+
+
+@dataclass(eq=False)
+class _Entry:
+    """What is known about the evaluations with one key."""
+
+    key: _Key
+    results: list[object] | None = None
+    """None as long as nothing suggests that another rank needs them."""
+    classes: set[type] = field(default_factory=set)
+    is_portable: bool = True
+    """Whether a rank with its own copies of these classes could not tell the difference."""
+    constants: list[int] = field(default_factory=list)
+    """The ids of their large parts."""
+    times_s: list[float] = field(default_factory=list)
+    seconds: float = 0.0
+    result_bytes: int = 0
+    size_bytes: int = 0
+
+
+@dataclass
+class _Evaluation:
+    """One that is under way. Without a key, it only shows whether its site is slow."""
+
+    key: _Key | None = None
+    inputs: Inputs | None = None
+    earlier_outputs: list[object] = field(default_factory=list)
+    began_s: float = 0.0
+
+
+class _Record:
+    """What has happened at a site."""
+
+    def __init__(self, number: int) -> None:
+        self.number, self.site = number, rewriting.SITES[number]
+        self.count = self.refusals = 0
+        self.total_s = 0.0
+        """The time that all its evaluations would take, including the shared ones."""
+        self.longest_s = self.measured_s = self.saved_s = self.wasted_s = 0.0
+        self.running: dict[int, _Evaluation] = {}
+        """By the id of their frame. One that has raised an error stays here."""
+        self.proven: dict[Hashable, bool] = {}
+        """The signatures of the results that nothing changes, each with whether it is portable."""
+
+
+class Sharing:
+    """The shared results of one simulation."""
+
+    current: ClassVar["Sharing | None"] = None
+
+    def __init__(
+        self, slow_s: float = SLOW_S, on_reuse: Callable[[Reuse], None] = lambda _: None
+    ) -> None:
+        """If `slow_s` is 0, everything is shared as early as possible, and if infinite, nothing."""
+        self._slow_s, self._on_reuse = slow_s, on_reuse
+        self.on_time: Callable[[float], object] = lambda seconds: None
+        """Gets the CPU time that the running rank would have needed more, or less, by itself."""
+        self.refused: dict[Site, str] = {}
+        """The latest reason against each site."""
+        self._records: dict[int, _Record] = {}
+        self._entries: OrderedDict[_Key | None, _Entry] = OrderedDict()
+        self._constants: dict[int, Constant] = {}
+        self._programs: dict[Source, Program] = {}
+        self._size_bytes = 0
+        self._spared_s = 0.0
+        self._found: Any = None
+
+    @contextmanager
+    def active(self) -> Iterator["Sharing"]:
+        """Share within the block, unless an outer block does. The code must have been loaded."""
+        if Sharing.current is not None:
+            yield Sharing.current
+            return
+        names = rewriting.FIND, rewriting.TAKE, rewriting.KEEP, rewriting.KEEP_VARIABLES
+        methods = self._find, self._take, self._keep, self._keep_variables
+        vars(builtins).update(zip(names, methods, strict=True))
+        self._note_tables_of_imports()
+        Sharing.current = self
+        rewriting.switch_all(self._slow_s < math.inf)
+        try:
+            with rewriting.rewriting_imports():
+                yield self
+        finally:
+            Sharing.current = None
+            rewriting.switch_all(False)
+            self._entries.clear()
+            self._constants.clear()
+
+    def saved_s(self) -> dict[Site, float]:
+        """Return the CPU time that each site has saved all ranks."""
+        return {each.site: each.saved_s for each in self._records.values() if each.saved_s}
+
+    def running_sites(self) -> list[Site]:
+        """Return the sites whose evaluation has begun, and has not ended with a result."""
+        return [each.site for each in self._records.values() if each.running]
+
+    def _note_tables_of_imports(self) -> None:
+        """Ranks share the modules for which it is proven that nothing changes their tables."""
+        shared = (each for each in USERS_MODULES.values() if each.copied_because is None)
+        names = {name for modules in shared for name in modules.specs if present_turn() is None}
+        for name in names & sys.modules.keys():
+            for value in vars(sys.modules[name]).values():
+                if type(value) in COLLECTIONS and len(value) > LARGE:
+                    with suppress(NotShareable):
+                        Description([value], Inputs({}, 0), {})
+                        self._constants[id(value)] = Constant(value, object(), set())
+
+    # -- what the sites call
+
+    def _find(self, number: int) -> bool:
+        """Return whether there is a result to take. Otherwise the site is evaluated."""
+        frame, began_s = sys._getframe(1), thread_time()
+        record = self._records.get(number) or self._records.setdefault(number, _Record(number))
+        record.running.pop(id(frame), None)
+        evaluation: _Evaluation | None = _Evaluation()
+        if not record.count or record.longest_s >= self._slow_s:
+            evaluation = self._begin_with_key(record, frame)
+        entry = None if evaluation is None else self._entries.get(evaluation.key)
+        is_found = entry is not None and self._is_measured(record, entry)
+        if entry is not None and is_found:
+            self._reuse(record, entry, frame)
+        elif evaluation is not None:
+            record.running[id(frame)] = evaluation
+        now_s = self._end_own_work(record, began_s)
+        if evaluation is not None:
+            evaluation.began_s = now_s
+        return is_found
+
+    def _take(self) -> Any:
+        found, self._found = self._found, None
+        return found
+
+    def _keep(self, number: int, value: object) -> object:
+        """Return the value of an evaluation, or the equal one that the other ranks get."""
+        results = self._end_evaluation(self._records[number], sys._getframe(1), [value])
+        return value if results is None else results[0]
+
+    def _keep_variables(self, number: int) -> bool:
+        """Return whether there are equal values to take for the variables of some statements."""
+        self._found = self._end_evaluation(self._records[number], sys._getframe(1), None)
+        return self._found is not None
+
+    # -- before an evaluation
+
+    def _begin_with_key(self, record: _Record, frame: FrameType) -> _Evaluation | None:
+        site, namespace = record.site, _namespace_of(frame)
+        inputs = Inputs(self._constants, math.inf if record.count else _MAX_FIRST_PARTS)
+        try:
+            inputs.read(reads_of_site(site), namespace)
+            if site.received is not None:
+                inputs.add(namespace[rewriting.received_variable(record.number)])
+            key = _Key((record.number, *inputs.key))
+            entry = self._entries.get(key)
+            if entry is not None and not (entry.is_portable or entry.classes <= inputs.classes):
+                raise NotShareable("each rank has its own classes")
+        except OverflowError:
+            return _Evaluation()
+        except (NotShareable, RecursionError) as reason:
+            self._refuse(record, reason)
+            return None
+        return _Evaluation(key, inputs, _outputs_in(namespace, site))
+
+    def _is_measured(self, record: _Record, entry: _Entry) -> bool:
+        if entry.results is None or not self._slow_s:
+            return entry.results is not None
+        is_steady = len(entry.times_s) >= _MEASUREMENTS and record.measured_s > _MIN_MEASURED_S
+        return is_steady or record.measured_s > _ENOUGH_MEASURED_S
+
+    def _reuse(self, record: _Record, entry: _Entry, frame: FrameType) -> None:
+        assert entry.results is not None
+        self._entries.move_to_end(entry.key)
+        self._found = entry.results if record.site.kind == "statements" else entry.results[0]
+        record.count, record.total_s = record.count + 1, record.total_s + entry.seconds
+        record.saved_s += entry.seconds
+        self._spared_s += entry.seconds
+        self.on_time(entry.seconds)
+        self._on_reuse(Reuse(record.site, frame, entry.seconds, entry.result_bytes))
+
+    # -- after an evaluation
+
+    def _end_evaluation(
+        self, record: _Record, frame: FrameType, results: list[object] | None
+    ) -> list[object] | None:
+        """Return the results that ranks share, if this rank is to go on with those."""
+        ended_s, evaluation = thread_time(), record.running.pop(id(frame), None)
+        if evaluation is None:
+            return None
+        seconds, shared = ended_s + self._spared_s - evaluation.began_s, None
+        record.count, record.total_s = record.count + 1, record.total_s + seconds
+        record.longest_s = max(record.longest_s, seconds)
+        if evaluation.inputs is not None and (
+            seconds >= self._slow_s or evaluation.key in self._entries
+        ):
+            try:
+                entry = self._entry_for(record, evaluation, frame, results)
+                entry.times_s.append(seconds)
+                entry.seconds, shared = median_low(entry.times_s), entry.results
+                record.measured_s += seconds
+            except (NotShareable, RecursionError) as reason:
+                self._refuse(record, reason)
+        self._end_own_work(record, ended_s)
+        return shared
+
+    def _entry_for(
+        self,
+        record: _Record,
+        evaluation: _Evaluation,
+        frame: FrameType,
+        results: list[object] | None,
+    ) -> _Entry:
+        """Describing a result takes as long as making it, so that is done only for a key that has
+        come before, or at a site where keys do.
+        """
+        inputs, key = evaluation.inputs, evaluation.key
+        assert inputs is not None and key is not None
+        is_known = key in self._entries
+        entry = self._entries.setdefault(key, _Entry(key))
+        if not is_known:
+            self._grow(entry, _ENTRY_BYTES + inputs.size_bytes)
+        if entry.results is not None or not (is_known or record.saved_s or not record.measured_s):
+            return entry
+        if not inputs.are_unchanged():
+            raise NotShareable("it changes an object of the rank's own")
+        if results is None:
+            results = _new_outputs(record.site, frame, evaluation.earlier_outputs)
+        description = Description(results, inputs, self._constants)
+        if any(description.shapes):
+            if (signature := tuple(description.signature)) not in record.proven:
+                program = self._program_of(record.site.source)
+                sees_classes = prove_unchanged(program, record.site, description.shapes)
+                are_closed = all(is_closed(cls, program) for cls in description.classes)
+                record.proven[signature] = are_closed and not sees_classes
+            entry.is_portable = record.proven[signature]
+        entry.results, entry.classes, entry.result_bytes = (
+            results,
+            description.classes,
+            description.size_bytes,
+        )
+        for part in description.large_parts:
+            if id(part) not in self._constants:
+                self._constants[id(part)] = Constant(part, object(), entry.classes)
+                entry.constants.append(id(part))
+        self._grow(entry, entry.result_bytes + _CONSTANT_BYTES * len(entry.constants))
+        return entry
+
+    def _grow(self, entry: _Entry, size_bytes: int) -> None:
+        """Count memory for an entry, and drop those that were used least recently."""
+        entry.size_bytes += size_bytes
+        self._size_bytes += size_bytes
+        self._entries.move_to_end(entry.key)
+        limit_bytes = math.inf if Guard.current is None else Guard.current.max_bytes
+        while self._size_bytes - entry.size_bytes > min(
+            _MAX_BYTES, _MAX_SHARE_OF_MEMORY * limit_bytes
+        ):
+            _, dropped = self._entries.popitem(last=False)
+            self._size_bytes -= dropped.size_bytes
+            for identity in dropped.constants:
+                del self._constants[identity]
+
+    def _program_of(self, source: Source) -> Program:
+        """Return all modules of the code that imports a file, also those not yet imported."""
+        if source not in self._programs:
+            users = (each.files for each in USERS_MODULES.values())
+            files = {
+                name: file
+                for each in users
+                if source.file in each.values()
+                for name, file in each.items()
+            }
+            sources = {
+                name: source if file == source.file else _source_of(file)
+                for name, file in files.items()
+            }
+            if not sources:
+                raise NotShareable("its module is imported by a computed name")
+            self._programs[source] = Program(sources)
+        return self._programs[source]
+
+    # -- the costs of sharing
+
+    def _refuse(self, record: _Record, reason: Exception) -> None:
+        record.refusals += 1
+        self.refused[record.site] = str(reason)
+
+    def _end_own_work(self, record: _Record, began_s: float) -> float:
+        """Switch a site off if it is of no use. Return the time on a clock that has run as if
+        nothing were shared.
+        """
+        is_quick = record.count >= _TRIES and record.total_s < record.count * self._slow_s
+        allowed_s = _MAX_WASTED_S + _MAX_WASTED_SHARE * record.total_s + record.saved_s
+        is_wasteful = record.count >= _MAX_REFUSALS and record.wasted_s > allowed_s
+        if is_quick or is_wasteful or max(record.refusals, len(record.running)) > _MAX_REFUSALS:
+            setattr(builtins, rewriting.switch_of(record.number), False)
+            record.running.clear()
+        now_s = thread_time()
+        record.wasted_s += now_s - began_s
+        self._spared_s -= now_s - began_s
+        self.on_time(began_s - now_s)
+        return now_s + self._spared_s
+
+
+def _namespace_of(frame: FrameType) -> Mapping[str, Any]:
+    if frame.f_code.co_name == "<module>":
+        return ChainMap(frame.f_globals, frame.f_builtins)
+    variables = dict(snapshot := frame.f_locals)
+    if type(snapshot) is dict:  # before Python 3.13, it would keep the objects alive
+        snapshot.clear()
+    return ChainMap(variables, frame.f_globals, frame.f_builtins)
+
+
+def _outputs_in(namespace: Mapping[str, Any], site: Site) -> list[object]:
+    names = site.outputs if site.kind == "statements" else ()
+    return [namespace.get(name.id, _UNBOUND) for name in names]
+
+
+def _new_outputs(site: Site, frame: FrameType, earlier: list[object]) -> list[object]:
+    """Return the values that some statements have assigned. Raises NotShareable."""
+    outputs, inputs = _outputs_in(_namespace_of(frame), site), {name.id for name in site.inputs}
+    for name, now, before in zip(site.outputs, outputs, earlier, strict=True):
+        if now is _UNBOUND or (now is before and name.id not in inputs):
+            raise NotShareable(f"{name.id} may not have been assigned")
+    return outputs
+
+
+def _source_of(file: str) -> Source:
+    if (tree := parse_source(file)) is None:
+        raise NotShareable(f"{file} cannot be parsed")
+    return Source(file, tree)
