@@ -36,6 +36,7 @@ class ErrorCode(StrEnum):
     UNKNOWN_NAME = "unknown-name"
     UNKNOWN_MODULE = "unknown-module"
     UNKNOWN_ATTRIBUTE = "unknown-attribute"
+    UNKNOWN_PARAMETER = "unknown-parameter"
     IMPORT_FAILED = "import-failed"
     DOES_NOT_FIT = "does-not-fit"
     BUILD_FAILED = "build-failed"

@@ -30,6 +30,7 @@ from emucoll.formation.base import Formation, provides_addresses
 from emucoll.guard import guarded
 from emucoll.imports.copies import UsersModules
 from emucoll.own_algorithms import Finder, OwnFormation, register_formation, with_own_copy
+from emucoll.parameters import Parameters, bind, split_name
 from emucoll.plans import PLANS
 from emucoll.plans.local import LocalWork
 from emucoll.plans.nccl import MULTIROOT, with_several_roots
@@ -38,7 +39,7 @@ from emucoll.plans.steps import Gather, Local, Plan, Step
 from emucoll.plans.validation import mistakes
 from emucoll.private_files import importing_users_code
 from emucoll.programs.modules import FirstImport, first_question
-from emucoll.programs.program import Program
+from emucoll.programs.program import Program, is_async_program
 from emucoll.source_files import installed_path, is_own_file, is_users_file, loaded_files
 from emucoll.wire.nccl import CheckInLayout
 
@@ -159,7 +160,7 @@ def is_path(name: str) -> bool:
     """Return whether `name` is a dotted path `package.module:name`, not a registered name or a
     plan file.
     """
-    return ":" in name and not name.endswith(".toml")
+    return ":" in name and not split_name(name)[0].endswith(".toml")
 
 
 def find_formation(name: str) -> Formation:
@@ -218,6 +219,25 @@ def find_program(path: str) -> Program:
     """Return the user's program at a dotted path. Raises UsageError if it cannot be loaded or is no
     program.
     """
+    plain_path, keywords = split_name(path)
+    function, modules = _import_program(plain_path)
+    with find_parameters("program", path).checking(f"program {plain_path}", keywords):
+        return Program.of(path, bind(function, keywords), modules)
+
+
+def find_parameters(kind: str, name: str) -> Parameters:
+    """Return the keywords that a user's "program", "formation" or "AllGather" takes. Raises
+    UsageError if it cannot be imported.
+    """
+    path = split_name(name)[0]
+    if kind != "program":
+        return Parameters.of(_import_object(kind, path), own_arguments=1)
+    function, _ = _import_program(path)
+    return Parameters.of(function, own_arguments=2 if is_async_program(function) else 3)
+
+
+@lru_cache
+def _import_program(path: str) -> tuple[Any, UsersModules]:
     # Imported here, since runs without a program need no greenlets.
     from emucoll.programs.emulation import emulate
 
@@ -230,8 +250,7 @@ def find_program(path: str) -> Program:
     # Import with the patches in place, so that what the module binds at import is emulated too.
     with _importing(module_name), emulate(path):
         modules = _import_for_ranks("program", path)
-    function = _find_attribute("program", path, sys.modules[module_name], attribute)
-    return Program.of(path, function, modules)
+    return _find_attribute("program", path, sys.modules[module_name], attribute), modules
 
 
 def find_invariant(path: str) -> Callable[[dict[int, object]], object]:
@@ -293,39 +312,60 @@ def _checked_plan(path: str, plan: Plan) -> Plan:
 
 
 @lru_cache
-def _load(kind: str, path: str) -> Any:
-    """Import the object at `path`, or make an instance if it is a class, and check that it is of
-    this kind. Cached, so that every part of a process gets the same object.
-    """
+def _import_object(kind: str, path: str) -> Any:
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute:
         raise UsageError(f"{kind} {path!r}: expected package.module:name")
     with _importing(module_name):
         if kind in (_FORMATION, _ALLGATHER, _PLAN):
             _import_for_ranks(kind, path)
-        found = _find_attribute(kind, path, _import_module(kind, path, module_name), attribute)
-    if kind == _ALLGATHER and (inspect.isroutine(found) or isinstance(found, partial)):
-        found = CoroutineAllGather.of(found, attribute)
-    if isinstance(found, type):
-        try:
-            with importing_users_code():
-                found = found()
-        except Exception as error:
-            raise UsageError(
-                f"{kind} {path}: {attribute} is a class that cannot be instantiated without "
-                f"arguments ({error}). Name an instance instead."
-            ) from error
+        return _find_attribute(kind, path, _import_module(kind, path, module_name), attribute)
+
+
+@lru_cache
+def _load(kind: str, name: str) -> Any:
+    """Import the object of this name, or make an instance if it is a class, and check that it is of
+    this kind. Cached, so that every part of a process gets the same object.
+    """
+    takes_keywords = kind in (_FORMATION, _ALLGATHER)
+    path, keywords = split_name(name) if takes_keywords else (name, {})
+    module_name, _, attribute = path.partition(":")
+    found = _import_object(kind, path)
+    parameters = find_parameters(kind, path) if takes_keywords else Parameters()
+    with parameters.checking(f"{kind} {path}", keywords):
+        found = _instantiate(kind, name, found, keywords)
     _check_object(kind, path, found)
     if kind == _FORMATION:
-        _separate_formation(found, module_name, partial(_find_instance, attribute))
+        _separate_formation(found, module_name, partial(_find_instance, attribute, keywords))
     if kind == _ALLGATHER and isinstance(found, CoroutineAllGather):
-        return _separate_allgather(found, module_name, partial(_find_instance, attribute))
+        return _separate_allgather(found, module_name, partial(_find_instance, attribute, keywords))
     return found
 
 
-def _find_instance(attribute: str, module: ModuleType) -> Any:
+def _instantiate(kind: str, name: str, found: Any, keywords: dict[str, object]) -> Any:
+    """Return the instance of a class, the AllGather of a function, or else the object itself."""
+    attribute = name.partition(":")[2]
+    if kind == _ALLGATHER and (inspect.isroutine(found) or isinstance(found, partial)):
+        return CoroutineAllGather.of(bind(found, keywords), attribute)
+    if isinstance(found, type):
+        try:
+            with importing_users_code():
+                return found(**keywords)
+        except Exception as error:
+            if keywords:
+                raise UsageError(f"{kind} {name}: {describe_failure('__init__', error)}") from error
+            raise UsageError(
+                f"{kind} {name}: {attribute} is a class that cannot be instantiated without "
+                f"arguments ({error}). Name an instance instead."
+            ) from error
+    return found
+
+
+def _find_instance(attribute: str, keywords: dict[str, object], module: ModuleType) -> Any:
     found = getattr(module, attribute)
-    return found() if isinstance(found, type) else found
+    if isinstance(found, type):
+        return found(**keywords)
+    return partial(found, **keywords) if keywords else found
 
 
 def _separate_formation(formation: Formation, module_name: str, find: Finder) -> None:
@@ -353,7 +393,7 @@ def _separate_allgather(
 def _with_own_algorithms(path: str, plan: Plan) -> Plan:
     """Return the user's plan, with a state of its own for each rank in its algorithms."""
     module_name, _, attribute = path.partition(":")
-    find_own_plan = partial(_find_instance, attribute)
+    find_own_plan = partial(_find_instance, attribute, {})
 
     def find_schedule(index: int, module: ModuleType) -> Any:
         return find_own_plan(module).steps[index].schedule
@@ -422,8 +462,8 @@ def _try_copy(kind: str, path: str, modules: UsersModules) -> None:
 
 def forget_loaded() -> None:
     """Make the next lookup of each dotted path read its module again."""
-    find_program.cache_clear()
-    _load.cache_clear()
+    for cached in (find_program, _import_program, _load, _import_object):
+        cached.cache_clear()
 
 
 def _check_object(kind: str, path: str, found: Any) -> None:

@@ -16,7 +16,7 @@ import asyncio
 import functools
 import inspect
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
@@ -81,7 +81,16 @@ __all__ = [
 
 Function = Callable[..., object]
 Code = Function | Schedule | Formation
-Option = str | Path | int | float | bool | Code | Sequence[str | Path | float | Code]
+Option = (
+    str
+    | Path
+    | int
+    | float
+    | bool
+    | Code
+    | Sequence[str | Path | float | Code]
+    | Mapping[str, object]
+)
 Operand = str | Path | RunResult | SweepResult
 Progress = Callable[[str, float, str], None]
 """The type of the argument `progress`. It is a function that emucoll calls at most twice a second.
@@ -174,7 +183,8 @@ def _choose_protection(name: str, arguments: dict[str, Any]) -> file_protection.
 def specs(**options: Option) -> list[Spec]:
     """Return a spec for every combination of the options. You can give several values for `np`,
     `plan`, `formation`, `allgather`, `record_bytes`, `library`, `program` and `script`.
-    `script_args` is a list of arguments, or one string that is split as by a shell.
+    `script_args` is a list of arguments, or one string that is split as by a shell. `param` has
+    keywords for your own code, as in `{"radix": 4}`, or `{"radix": [2, 4, 8]}` for a sweep.
 
     Here and in all other functions, `program`, `allgather` and `formation` take either a name of
     the form `module:name`, or the object itself, which must be at the top level of a module.
@@ -196,7 +206,7 @@ def spec(out: str | Path | None = None, **options: Option) -> Spec:
     if len(combinations) != 1:
         raise UsageError(
             f"these options describe {len(combinations)} runs, but spec() returns only one. Use "
-            "specs() instead."
+            "specs() instead, whose list you can pass to sweep()."
         )
     return msgspec.structs.replace(combinations[0], out=None if out is None else str(out))
 

@@ -8,6 +8,7 @@ from typing import Any
 from emucoll.errors import UsageError
 from emucoll.formation.base import Formation
 from emucoll.imports.copies import UsersModules
+from emucoll.parameters import split_name
 from emucoll.plans.steps import Plan
 from emucoll.programs.calls import PROGRAM as PROGRAM
 from emucoll.rank import Job, Rank, Ring
@@ -16,12 +17,18 @@ NO_SERVER = "none"
 SIGNATURES = "`def {0}(store, rank, world_size)` or `async def {0}(rank, world_size)`"
 
 
+def is_async_program(function: Any) -> bool:
+    """Return whether a program is a coroutine, which gets no store."""
+    # A decorator may be a plain function that returns the coroutine of the one it wraps.
+    return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
+
+
 @dataclass(frozen=True)
 class Program:
     """The function that every rank calls."""
 
     path: str
-    """`module:function`, as the user has named it."""
+    """`module:function`, as the user has named it, followed by any keywords."""
     function: Callable[..., Any]
     is_async: bool
     modules: UsersModules = field(compare=False)
@@ -31,15 +38,14 @@ class Program:
         """Return the program of the function that was loaded from `path`. Raises UsageError if it
         has neither of the two signatures.
         """
-        name = path.partition(":")[2]
+        name = split_name(path)[0].partition(":")[2]
         expected = f"expected {SIGNATURES.format(name)}"
         if not callable(function) or isinstance(function, type):
             kind = "class" if isinstance(function, type) else type(function).__name__
             raise UsageError(f"program {path}: it is of type {kind}: {expected}")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError(f"program {path}: it is a generator: {expected}")
-        # A decorator may be a plain function that returns the coroutine of the one it wraps.
-        is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
+        is_async = is_async_program(function)
         try:
             signature = inspect.signature(function)
         except ValueError:  # a function in C need not describe itself

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from emucoll.errors import EmucollError, UsageError
+from emucoll.parameters import split_name
 from emucoll.programs.calls import RETURN, CallSite
 from emucoll.programs.coroutines import run_main
 from emucoll.programs.emulation import emulate
@@ -130,7 +131,8 @@ class ProgramRun:
         module = self.program.modules.import_root()
         if self.shared.turns == turns_before:  # or other ranks have run meanwhile
             self.shared.imported_objects += gc.get_count()[0] - objects_before
-        return getattr(module, self.program.path.partition(":")[2])(*arguments)
+        path, keywords = split_name(self.program.path)
+        return getattr(module, path.partition(":")[2])(*arguments, **keywords)
 
     def _mention_real_sockets(self, error: Exception) -> None:
         """A failed run has no warnings about its calls, but this one may explain the failure."""

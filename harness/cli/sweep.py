@@ -58,6 +58,7 @@ _COMMON_FLAGS = (
     "-np",
     "--formation",
     "--allgather",
+    "--param",
     "--target",
     "--repeat",
     "--resume",
@@ -81,9 +82,9 @@ def sweep(
     """Run many sizes and algorithms, and rank them for a large job.
 
     A sweep accepts the options of `emucoll run`. You can give comma-separated lists to -np,
-    --formation, --allgather, --record-bytes, --plan, --program, --script and --library, and the
-    sweep runs every combination. It needs at least five sizes to report growth. It can have at most
-    100,000 runs, including repeats.
+    --formation, --allgather, --record-bytes, --plan, --program, --param, --script and --library,
+    and the sweep runs every combination. It needs at least five sizes to report growth. It can have
+    at most 100,000 runs, including repeats.
 
         emucoll sweep -np 16..256 --formation tcpstore,nccl-root
 

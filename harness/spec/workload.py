@@ -24,6 +24,7 @@ RING_METRICS = ("formation_s", "transfers", "rounds", "wrong")
 _ONLY_FOR = {
     "channels": "--plan",
     "plan_revision": "--plan or --formation",
+    "param": "--allgather, --formation or --program",
     "charge_cpu": "--program",
     "invariant": "--program",
     "private_files": "--program",

@@ -13,6 +13,7 @@ from emucoll.harness.scaling.profile.options import DEFAULT_TARGET
 from emucoll.harness.scaling.profile.spec import DEFAULT_CLUSTER, LONG_BUDGET_S
 from emucoll.harness.scaling.project.spec import check_budget, check_range
 from emucoll.harness.spec.options.option import COUNT, START_SKEW, TIME, Option
+from emucoll.harness.spec.options.parameters import PARAM, fold_parameters
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.script import MAX_RANKS
 from emucoll.harness.spec.workloads import workload_type
@@ -39,6 +40,7 @@ WORKLOAD_OPTIONS = [
     ),
     Option("--formation MODULE:NAME", "Check this formation with the default gates."),
     Option("--allgather MODULE:NAME", "Check this AllGather with the default gates."),
+    PARAM,
     Option("--library PATH", "Check this build of NCCL with the default gates. It needs --build."),
     Option("--build CMD", "Shell command that writes the library. Each revision runs it."),
 ]
@@ -98,6 +100,8 @@ def check_subject(has_file: bool, workload: Mapping[str, object], has_revision: 
             f"{_flag_of(keys[0])} applies only to a check without a file. A check file has its own "
             "sizes, and its runs can have a start-skew."
         )
+    if has_file and flag == PARAM.flag:
+        raise UsageError("--param cannot be combined with a check file. Put it into its [[runs]].")
     if has_file and flag is not None:
         raise UsageError(f"{flag} replaces the check file. Leave out one of them.")
     if not has_file and flag is None:
@@ -142,6 +146,7 @@ def default_check(options: Mapping[str, object]) -> CheckSpec:
     """Return the check of the workload that OPTIONS name. Raises UsageError."""
     look_in_working_folder()  # lets the user's own module:name be imported from there
     given = _given_options({option.key: options.get(option.key) for option in WORKLOAD_OPTIONS})
+    given = fold_parameters(given)
     for key, needed in _CONFIGURED.items():
         if key in given and given.keys().isdisjoint(needed):
             raise UsageError(f"{_flag_of(key)} applies only to --{' and --'.join(needed)}")

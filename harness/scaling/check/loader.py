@@ -66,7 +66,7 @@ def parse_check(path: str, content: Mapping[str, Any]) -> CheckSpec:
     repeat = content.get("repeat", DEFAULT_REPEAT)
     if not isinstance(repeat, int) or isinstance(repeat, bool) or not 4 <= repeat <= 1000:
         raise UsageError(f"{path}: repeat is {repeat!r}: expected a whole number from 4 to 1000")
-    runs = _parse_runs(path, content.get("runs"))
+    runs = _parse_runs(path, content.get("runs"), is_check=True)
     gates = []
     for table in parse_tables(path, "gates", _GATES_EXAMPLE, content.get("gates")):
         try:
@@ -103,10 +103,10 @@ def _parse_profile(
 
 def read_runs(path: str) -> list[Run]:
     """Return only the runs of a check file or of a sweep's file. Raises UsageError."""
-    return _parse_runs(path, read_toml(path, error_prefix=path).get("runs"))
+    return _parse_runs(path, read_toml(path, error_prefix=path).get("runs"), is_check=False)
 
 
-def _parse_runs(file: str, content: object) -> list[Run]:
+def _parse_runs(file: str, content: object, is_check: bool) -> list[Run]:
     """Return the runs that a file's `[[runs]]` tables describe. Raises UsageError."""
     tables = parse_tables(file, "runs", RUNS_EXAMPLE, content)
     # These two are no options of `emucoll run`, so they are taken out before the rest is parsed.
@@ -119,10 +119,11 @@ def _parse_runs(file: str, content: object) -> list[Run]:
             raise UsageError(
                 f"{file}: {table.where}: build needs library, which names the file that it writes"
             )
+    expanded = expand_tables(file, tables, sweeps_parameters=not is_check)
     return [
         # A table with lists of values expands to one command for each combination.
         Run(words=command.words, spec=command.spec, name=name, build=build)
-        for name, build, commands in zip(names, builds, expand_tables(file, tables), strict=True)
+        for name, build, commands in zip(names, builds, expanded, strict=True)
         for command in commands
     ]
 

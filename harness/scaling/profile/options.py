@@ -21,6 +21,7 @@ from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.layouts import Grouping, Layout, make_group_kinds, scalable_layout
 from emucoll.harness.spec.options.keywords import parse_keywords
 from emucoll.harness.spec.options.option import COUNT, COUNTS, TIME, Option, OptionGroups
+from emucoll.harness.spec.options.parameters import fold_parameters
 from emucoll.harness.spec.options.run import (
     OUTPUT,
     OWN_CODE,
@@ -125,7 +126,7 @@ PROFILE_OPTIONS: OptionGroups = {
         *options_of_run("channels", "seed"),
     ],
     OWN_CODE: [
-        *options_of_run("script", "script_args", "until", "real_ranks", "program"),
+        *options_of_run("script", "script_args", "until", "real_ranks", "program", "param"),
         *(
             replace(option, help=_CHARGE_CPU_HELP, rare=True)
             for option in options_of_run("charge_cpu")
@@ -210,7 +211,7 @@ def parse_profile_spec(values: Mapping[str, object]) -> ProfileSpec:
 def make_profile_spec(options: Mapping[str, Any]) -> ProfileSpec:
     """Return the spec for the parsed values of PROFILE_OPTIONS. Raises UsageError."""
     look_in_working_folder()  # lets the user's own module:name be imported from there
-    fields = dict(options)
+    fields = fold_parameters(options)
     fields["launch"] = pop_launch(fields)
     grouping = fields.get("groups") or ()
     fields["groups"] = layout = scalable_layout(grouping)

@@ -12,6 +12,7 @@ from emucoll.harness.scaling.estimate.recording.source_lines import definition_o
 from emucoll.harness.scaling.profile.costs import Kind, Quantity
 from emucoll.harness.scaling.profile.phases import SERVER_PHASE
 from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown
+from emucoll.parameters import split_name
 from emucoll.programs.program import PROGRAM, Program
 from emucoll.sim.cost import Costs
 
@@ -128,7 +129,7 @@ def busiest_counts(lines: Sequence[Line]) -> list[Quantity]:
 
 def _given_connections(program: Program, n: int) -> ProgramCall:
     file, line = definition_of(program.function) or (program.path, 0)
-    name = program.path.partition(":")[2]
+    name = split_name(program.path)[0].partition(":")[2]
     return ProgramCall(
         file=file, line=line, function=name, operation=CONNECT, calls=n, connections=n
     )

@@ -22,6 +22,7 @@ from emucoll.harness.spec.options.option import (
     OptionGroups,
     ParsedType,
 )
+from emucoll.harness.spec.options.parameters import PARAM, parse_parameters, with_parameters
 from emucoll.harness.spec.options.run import OUTPUT, PROCESS_GROUPS, RUN_OPTIONS, options_of_run
 from emucoll.loading import look_in_working_folder
 
@@ -102,6 +103,7 @@ PROJECT_OPTIONS: OptionGroups = {
             "`ring-pipelined`.",
             NAMES,
         ),
+        replace(PARAM, **PARAM.in_sweep),
         Option(
             "--record-bytes B",
             "Bytes that each rank contributes to the AllGathers of `--allgather`. Default: 28.",
@@ -141,6 +143,10 @@ def make_project_spec(options: Mapping[str, Any]) -> ProjectSpec:
     look_in_working_folder()  # lets the user's own module:name be imported from there
     fields = dict(options)
     fields["groups"], fields["groups_text"] = options.get("groups", ((), None))
+    kinds = ("formation", "allgather")
+    designs = [{kind: name} for kind in kinds for name in fields.get(kind) or ()]
+    designs = list(with_parameters(designs, parse_parameters(fields.pop(PARAM.name, None))))
+    fields |= {kind: tuple(each[kind] for each in designs if kind in each) for kind in kinds}
     spec = ProjectSpec(**fields)
     _refuse_misplaced(spec)
     if (choose_plan := projection_of(spec).choose_plan) is None:

@@ -16,6 +16,7 @@ import click
 from emucoll.errors import UsageError
 from emucoll.harness.spec.numbers import expand_series, split_list
 from emucoll.harness.spec.options.option import COUNT, SIZE, Option, OptionGroups
+from emucoll.harness.spec.options.parameters import PARAM, Values, parse_parameters, with_parameters
 from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY, SHARED_OPTIONS, make_spec
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.suggestions import suggest_name
@@ -76,12 +77,15 @@ def make_specs(options: Mapping[str, Any], repeat: int = 1) -> list[Spec]:
         for option in RUN_OPTIONS_BY_KEY.values()
         if option.list_type is not None
     }
-    check_run_count(math.prod(map(len, values_by_option.values())), repeat)
-    # `out` is the folder of the whole sweep, not that of a run.
-    return [
-        make_spec({**options, **dict(zip(values_by_option, combination, strict=True)), "out": None})
+    parameters = parse_parameters(options[PARAM.name])
+    check_run_count(math.prod(map(len, (*values_by_option.values(), *parameters.values()))), repeat)
+    runs = [
+        dict(zip(values_by_option, combination, strict=True))
         for combination in product(*values_by_option.values())
     ]
+    # `out` is the folder of the whole sweep, not that of a run.
+    shared = {**options, "out": None, PARAM.name: ()}
+    return [make_spec(shared | run) for run in with_parameters(runs, parameters)]
 
 
 class Command(NamedTuple):
@@ -142,23 +146,24 @@ def parse_tables(file: str, name: str, example: str, value: object) -> list[Tabl
     return [Table(f"{singular} {number}", table) for number, table in enumerate(tables, start=1)]
 
 
-def expand_tables(file: str, tables: Sequence[Table], repeat: int = 1) -> list[list[Command]]:
+def expand_tables(
+    file: str, tables: Sequence[Table], repeat: int = 1, sweeps_parameters: bool = True
+) -> list[list[Command]]:
     """Return for each `[[runs]]` table a command for every combination of its values. Raises
     UsageError, also if `repeat` runs of each would be too many.
     """
     # First only list each option's values (an axis), so that the runs can be counted before any
     # spec is made.
-    axes_per_table = []
+    grids = []
     for table in tables:
         with _prefix_errors(f"{file}: {table.where}"):
-            axes_per_table.append(_parse_axes(table.content))
+            grids.append(_Grid.of(table.content, sweeps_parameters))
     with _prefix_errors(file):
-        check_run_count(sum(math.prod(map(len, axes)) for axes in axes_per_table), repeat)
+        check_run_count(sum(grid.most_runs for grid in grids), repeat)
     commands = []
-    for table, axes in zip(tables, axes_per_table, strict=True):
+    for table, grid in zip(tables, grids, strict=True):
         with _prefix_errors(f"{file}: {table.where}"):
-            runs = map(dict, product(*axes))
-            commands.append([Command(_to_arguments(run), _to_spec(run)) for run in runs])
+            commands.append([Command(_to_arguments(run), _to_spec(run)) for run in grid.runs()])
     return commands
 
 
@@ -175,15 +180,35 @@ def expand_options(options: Mapping[str, object]) -> list[Spec]:
     """Return a spec for every combination of the options' values. The keys are the options of `run`
     with underscores; each has a value or several. Raises UsageError.
     """
-    axes = _parse_axes(options)
-    check_run_count(math.prod(map(len, axes)))
-    return [_to_spec(dict(run)) for run in product(*axes)]
+    grid = _Grid.of(options, sweeps_parameters=True)
+    check_run_count(grid.most_runs)
+    return list(map(_to_spec, grid.runs()))
 
 
 _RawValue: TypeAlias = str | bool | tuple[str, ...]
 """An option's value before it is parsed: a text, a switch, or the texts of a repeatable option."""
 _Axis: TypeAlias = list[tuple[str, _RawValue]]
 """An option's key, paired with each of its values. A run takes one pair from every axis."""
+
+
+class _Grid(NamedTuple):
+    """The values of a table's options. A parameter is no axis, as only some designs take it."""
+
+    axes: list[_Axis]
+    parameters: Values
+
+    @classmethod
+    def of(cls, table: Mapping[str, object], sweeps_parameters: bool) -> "_Grid":
+        others = dict(table)
+        parameters = parse_parameters(others.pop(PARAM.key, None), sweeps_parameters)
+        return cls(_parse_axes(others), parameters)
+
+    @property
+    def most_runs(self) -> int:
+        return math.prod(map(len, self.axes)) * math.prod(map(len, self.parameters.values()))
+
+    def runs(self) -> Iterator[dict[str, _RawValue]]:
+        return with_parameters(list(map(dict, product(*self.axes))), self.parameters)
 
 
 def _parse_axes(table: Mapping[str, object]) -> list[_Axis]:

@@ -7,6 +7,7 @@ import click
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.spec.options.option import OptionGroups
+from emucoll.harness.spec.options.parameters import PARAM
 from emucoll.harness.spec.suggestions import suggest_name
 
 
@@ -25,6 +26,9 @@ def parse_keywords(groups: OptionGroups, values: Mapping[str, object]) -> dict[s
                 error_code=ErrorCode.UNKNOWN_OPTION,
             )
         if value is None:
+            continue
+        if key == PARAM.key:  # it may be a dictionary, whose values keep their types
+            fields[key] = value
             continue
         option, parser = options[key], options[key].to_click()
         texts = list(map(str, value)) if isinstance(value, list | tuple) else [str(value)]

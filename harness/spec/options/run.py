@@ -36,6 +36,7 @@ from emucoll.harness.spec.options.option import (
     ParsedType,
     field_defaults,
 )
+from emucoll.harness.spec.options.parameters import PARAM, fold_parameters
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import (
@@ -282,6 +283,7 @@ RUN_OPTIONS: OptionGroups = {
             "Its signature is `def f(store, rank, world_size)` or `async def f(rank, world_size)`.",
             list_type=NAMES,
         ),
+        PARAM,
         Option(
             "--invariant MODULE:FUNCTION",
             "Check what the ranks of the program have returned. Your function gets a dictionary "
@@ -567,7 +569,8 @@ def flags_needing_world(spec: Spec, world: World) -> list[str]:
 
 def make_spec(options: dict[str, Any]) -> Spec:
     """Return the spec for the parsed values of RUN_OPTIONS. Raises UsageError."""
-    fields = dict(options)
+    refuse_unsupported(workload_type(options), {PARAM.name: options.get(PARAM.name) or None})
+    fields = fold_parameters(options)
     fields["launch"] = pop_launch(fields)
     # --hop-delay is parsed into two values: between hosts, and within one.
     fields["hop_delay_s"], fields["intra_host_delay_s"] = options["hop_delay_s"]

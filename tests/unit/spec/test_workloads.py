@@ -33,6 +33,7 @@ VALUES = {
     **dict.fromkeys(("unique_id", "remote_python", "out", "leave"), "path"),
     **dict.fromkeys(("hosts", "servers_on"), "n1"),
     "nranks": "16",
+    "param": "radix=4",
     "world": "virtual",
     "cluster": "ethernet-64",
     "ip": "6",

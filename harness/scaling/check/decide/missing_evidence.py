@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.formatting import name_some, pluralize
 from emucoll.harness.scaling.check.decide.findings import Findings
 from emucoll.harness.scaling.check.evidence import ChangeFacts
@@ -60,6 +61,12 @@ def _gaps_in_runs(found: Findings) -> Iterator[tuple[Rule, str]]:
     has_skipped_all = needs_base and found.left_out and not found.has_compared
     if has_skipped_all or (change is not None and change.runs_only_driver):
         yield "nothing-compared", "Every gate that needs a base was skipped."
+    # A design that has gained a parameter is no new code, so it may have got worse unseen.
+    for record in found.records:
+        error = record.base_failure.error if record.base_failure else None
+        if error is not None and error.code == ErrorCode.UNKNOWN_PARAMETER:
+            reason = f"In the base, {error.what} To compare the two, leave out that parameter."
+            yield "nothing-compared" if has_skipped_all else "less-checked", reason
     if change is not None and change.unbuilt_sources:
         files = name_some(change.unbuilt_sources)
         reason = f"{files} changed, but both sides ran the same generated or compiled code."

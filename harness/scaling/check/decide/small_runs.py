@@ -29,6 +29,7 @@ _MISSING_FEATURE_CODES = {
     ErrorCode.UNKNOWN_CLUSTER,
     ErrorCode.UNKNOWN_MODULE,
     ErrorCode.UNKNOWN_ATTRIBUTE,
+    ErrorCode.UNKNOWN_PARAMETER,
 }
 """The errors of a revision that is not broken, but lacks something that a run names."""
 _MISSING_FEATURE_TEXT = re.compile(
@@ -256,7 +257,7 @@ def judge_no_run_failed(found: Findings) -> GateResult:
 
 def lacks_feature(failed_run: RunResult) -> bool:
     """Return whether a run failed because its revision has no such formation, AllGather, plan,
-    cluster, module or option.
+    cluster, module, parameter or option.
     """
     error = failed_run.error
     assert error is not None
