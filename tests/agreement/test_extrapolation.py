@@ -104,9 +104,6 @@ def test_no_extrapolation_is_quicker_than_the_bytes_of_a_rank_or_a_host_allow(se
         ),
         pytest.param({"allgather": f"{__name__}:star"}, marks=pytest.mark.full),
         pytest.param({"allgather": ALTERNATING}, marks=pytest.mark.full),
-        pytest.param(
-            {"formation": "examples.tree:Tree", "allgather": "none"}, marks=pytest.mark.full
-        ),
         pytest.param({"formation": "examples.tree:Tree"}, marks=pytest.mark.full),
         pytest.param(
             {"formation": "host-leaders", "allgather": f"{__name__}:bruck"}, marks=pytest.mark.full

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from emucoll import api
 from emucoll.collectives.rings import Ring
 from emucoll.harness.runtime.simulation.tasks import Task, make_setting
+from emucoll.harness.scaling.estimate.projection import designs
 from emucoll.harness.scaling.estimate.projection.simulators import Simulators, simulate
 from emucoll.harness.scaling.estimate.projection.uncertainty import (
     exclusive_times,
@@ -19,7 +20,6 @@ from emucoll.harness.scaling.estimate.projection.uncertainty import (
     sample_clusters,
     total_time_per_sample,
 )
-from emucoll.harness.scaling.project import projection as engine
 from emucoll.harness.scaling.project.command_lines import ett_command
 from emucoll.harness.scaling.project.projection import project, project_init_s
 from emucoll.harness.scaling.project.spec import ProjectSpec
@@ -90,7 +90,7 @@ def test_parts_add_up_to_the_mean_of_the_totals() -> None:
 
 @pytest.mark.full
 def test_a_seed_repeats_and_low_is_below_high(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(engine, "GROWTH_SIZES", (48, 80, 96))
+    monkeypatch.setattr(designs, "GROWTH_SIZES", (48, 80, 96))
     spec = ProjectSpec(plan=("ncclx", "nccl-2.22.3"), n=(64, 128), cluster=CLUSTER, draws=9)
     first, again = project(spec), project(spec)
     assert first.plans == again.plans
@@ -115,7 +115,7 @@ def test_a_size_has_its_interval_whatever_else_is_asked_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """From 257 ranks on they stagger: what that draws is none of 64 ranks'."""
-    monkeypatch.setattr(engine, "GROWTH_SIZES", ())
+    monkeypatch.setattr(designs, "GROWTH_SIZES", ())
     alone, beside = (
         project(
             ProjectSpec(plan=("nccl-2.30.7",), n=n, cluster=CLUSTER, draws=3, advice=False)

@@ -276,7 +276,8 @@ TIMED = '[[runs]]\nnp = 4\nformation = "treeboot:Tree"\nsteps = 1\n[[gates]]\nti
 
 def fails_second_time(folder: Path) -> str:
     """Return a line for the formation that raises in every run but the first."""
-    return f"        rank.rank or open({str(folder / 'has-run')!r}, 'x').close()\n"
+    (folder / "runs").mkdir(exist_ok=True)
+    return f"        rank.rank or open({str(folder / 'runs' / 'has-run')!r}, 'x').close()\n"
 
 
 @pytest.mark.full
@@ -288,7 +289,8 @@ def test_a_base_that_fails_in_a_later_repeat_is_rejected(
     changed(repository, FORM_DOCSTRING, FORM_DOCSTRING + fails_second_time(tmp_path))
     git(repository, "commit", "-qam", "fails when it is run again")
     changed(repository, fails_second_time(tmp_path), "")
-    ended = check("--base", "HEAD", "--json", file="checks/timed.toml")
+    direct = {"EMUCOLL_DIRECT": str(tmp_path / "runs")}
+    ended = check("--base", "HEAD", "--json", file="checks/timed.toml", env=direct)
     assert ended.exit_code == 2
     assert "a run fails in the base" in ended.error["what"]
     assert "FileExistsError" in str(ended.error)
@@ -300,7 +302,8 @@ def test_a_candidate_that_fails_in_a_later_repeat_fails(
 ) -> None:
     (repository / "checks" / "timed.toml").write_text(TIMED)
     changed(repository, FORM_DOCSTRING, FORM_DOCSTRING + fails_second_time(tmp_path))
-    ended = check("--base", "HEAD", "--json", file="checks/timed.toml")
+    direct = {"EMUCOLL_DIRECT": str(tmp_path / "runs")}
+    ended = check("--base", "HEAD", "--json", file="checks/timed.toml", env=direct)
     assert (ended.exit_code, "FileExistsError" in ended.error["evidence"]) == (1, True)
 
 

@@ -119,7 +119,7 @@ def hoards_for_each_peer(store: Any, rank: int, world_size: int) -> None:
 
 def hides_lack_of_memory(store: Any, rank: int, world_size: int) -> None:
     try:
-        table = bytes(2**24 if world_size > LARGE else 1)  # reserved, but never resident
+        table = rank.to_bytes(4) * (2**22 if world_size > LARGE else 1)
     except MemoryError:
         table = b""
     store.barrier("all", world_size)
