@@ -3,6 +3,8 @@
 emucoll run -np 1024 --allgather examples.allgathers:recursive_doubling
 emucoll run -np 1024 --allgather examples.allgathers:hierarchical
 emucoll run -np 1024 --allgather examples.allgathers:rack_tree
+emucoll run -np 1024 --allgather examples.allgathers:pat
+emucoll run -np 1024 --allgather examples.allgathers:rail_aligned
 """
 
 from emucoll.collectives import Comm
@@ -44,6 +46,38 @@ async def hierarchical(comm: Comm) -> None:
         distance *= 2
     for rank in others:
         await comm.send(rank, comm.have - rank)
+
+
+async def pat(comm: Comm) -> None:
+    """Bruck's algorithm with the largest distance first, as in NCCL's PAT.
+
+    The farthest peer gets a single block, and the neighbour gets every other one. NCCL also splits
+    large messages to fit its buffers, which this leaves out.
+    """
+    rank, n = comm.rank, comm.nranks
+    for power in reversed(range((n - 1).bit_length())):
+        distance = 1 << power
+        blocks = comm.wrap(range(rank, rank + n - distance, 2 * distance))
+        await comm.sendrecv((rank - distance) % n, blocks, source=(rank + distance) % n)
+
+
+async def rail_aligned(comm: Comm) -> None:
+    """Gather along each rail, which is the same GPU of every host, and then within each host.
+
+    No message between hosts leaves its rail.
+    """
+    rank, n, gpus = comm.rank, comm.nranks, len(comm.host_ranks)
+    if gpus * len(comm.hosts) != n:
+        raise ValueError("all hosts must have the same number of ranks")
+    distance = gpus
+    while distance < n:
+        blocks = comm.wrap(range(rank, rank + min(distance, n - distance), gpus))
+        await comm.sendrecv((rank - distance) % n, blocks, source=(rank + distance) % n)
+        distance *= 2
+    rail = rank % gpus
+    for shift in range(1, gpus):
+        after, before = (comm.host_ranks[(rail + way) % gpus] for way in (shift, -shift))
+        await comm.sendrecv(after, range(rail, n, gpus), source=before)
 
 
 RACK = 72

@@ -4,10 +4,11 @@ This module checks each call. Subclasses deliver the messages: the dry run
 (`emucoll.collectives.dry_run`) and the network (`emucoll.collectives.comm_driver`).
 """
 
-import operator
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import lru_cache
+from math import gcd
+from operator import index, length_hint
 from types import CodeType, ModuleType
 from typing import Any, TypeAlias
 
@@ -21,6 +22,8 @@ SourceLine: TypeAlias = tuple[str, int]
 CallSite: TypeAlias = tuple[CodeType, int] | None
 """A function's code and the offset of an instruction in it. That is cheaper to get than a line."""
 NO_BLOCKS = Blocks()
+_LONG_LIST = 32
+"""A list of so many blocks has more than a host, and takes longer than the rest of its message."""
 
 
 class CommMisuse(LocalProtocolError):
@@ -86,10 +89,11 @@ class Comm:
         """
         n = self.nranks
         if blocks.step != 1:
-            return Blocks(block % n for block in blocks)
+            return Blocks(_laps(blocks, n))
         start = blocks.start % n
         stop = start + blocks.stop - blocks.start
         wrapped = object.__new__(Blocks)  # a dry run calls this a million times
+        wrapped.step = 1
         if start < stop <= n:
             wrapped.bounds = start, stop
         elif stop - start >= n:
@@ -127,7 +131,8 @@ class Comm:
             source = peer
         elif type(source) is not int or source == self.rank or not 0 <= source < self.nranks:
             source = self._checked_peer(source)
-        if type(blocks) is not Blocks or blocks.bounds != self._have.bounds:
+        have = self._have
+        if type(blocks) is not Blocks or blocks.bounds != have.bounds or blocks.step != have.step:
             blocks = self._checked_blocks(blocks)
         call = self._unawaited = self._exchange(peer, blocks, source)
         return call
@@ -144,6 +149,9 @@ class Comm:
         implementation first sets `_unawaited` to None, and adds what it receives to `_have`.
         """
         raise NotImplementedError
+
+    def _note_long_list(self, length: int, blocks: Blocks) -> None:
+        """Note that the latest call has listed its blocks one by one."""
 
     def _check_awaited(self) -> None:
         """Raise CommMisuse if the latest call was not awaited."""
@@ -167,7 +175,7 @@ class Comm:
 
     def _checked_peer(self, peer: int) -> int:
         try:
-            number = operator.index(peer)
+            number = index(peer)
         except TypeError:
             text = f"names the peer {peer!r}: expected an integer"
             raise CommMisuse(text, self._line) from None
@@ -186,6 +194,8 @@ class Comm:
             blocks = given if type(given) is Blocks else Blocks(given)
         except TypeError as error:
             raise CommMisuse(f"sends something that is not a block: {error}", self._line) from None
+        if type(given) is not range and given is not blocks and length_hint(given) >= _LONG_LIST:
+            self._note_long_list(length_hint(given), blocks)
         if not blocks <= self._have:
             lacking = blocks - self._have
             if (outside := lacking - range(self.nranks)).bounds:
@@ -194,6 +204,18 @@ class Comm:
                 text = f"sends {lacking}, which it does not have: it has {self._have}"
             raise CommMisuse(text, self._line)
         return blocks
+
+
+def _laps(blocks: range, n: int) -> list[range]:
+    """Return the blocks of a range modulo `n`, as one range for each time that it passes `n`."""
+    if blocks.step < 0:
+        blocks = blocks[::-1]
+    blocks, laps = blocks[: n // gcd(blocks.step, n)], []  # any further blocks repeat these
+    while blocks:
+        lap = range(blocks.start % n, n, blocks.step)[: len(blocks)]
+        laps.append(lap)
+        blocks = blocks[len(lap) :]
+    return laps
 
 
 def line_of(site: CallSite) -> SourceLine:

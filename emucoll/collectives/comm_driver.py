@@ -114,7 +114,7 @@ class NetworkComm(Comm):
     def _segments(self, blocks: Blocks) -> list[range]:
         """Return the positions in the table of a message's bytes, in reverse order of sending."""
         # The table is sorted by descending rank, so a range begins at its highest block.
-        table, bounds, segments = self._table, blocks.bounds, []
+        table, bounds, segments = self._table, blocks.with_step(1).bounds, []
         for index in range(0, len(bounds), 2):
             start = table.stream(bounds[index + 1] - 1)
             size = (bounds[index + 1] - bounds[index]) * table.record_bytes

@@ -27,7 +27,7 @@ from emucoll.collectives.comm import (
     SourceLine,
     line_of,
 )
-from emucoll.collectives.script import Script
+from emucoll.collectives.script import LongList, Script
 from emucoll.errors import AlgorithmError, OverLimit, TooManyMessages
 from emucoll.guard import guarded, interrupted_line, stop_if_out_of_memory
 from emucoll.hosts import RanksPerHost
@@ -50,6 +50,7 @@ lets the first rank build a table for all, but soon stops a job in which each bu
 _allowed_turn_s = ContextVar("allowed turn", default=0.0)
 _MAX_NEW_BOUNDS = 1 << 12
 _MAX_RANKS_SHOWN = 6
+_MAX_RANGES_SUGGESTED = 4
 _USES_ASYNCIO = "uses asyncio, but an AllGather may await only comm's send, recv and sendrecv"
 _WAITING = object()
 """What a rank's coroutine yields while it waits for a message."""
@@ -113,7 +114,7 @@ class _DryComm(Comm):
                 )
             rank, bounds, number = self.rank, blocks.bounds, run.sent
             run.sent = number + 1
-            run.new_messages += (rank, peer, self._chain, len(bounds))
+            run.new_messages += (rank, peer, self._chain, blocks.step, len(bounds))
             run.new_bounds += bounds
             run.new_order.append(number)
             sites = run.script.sites
@@ -144,6 +145,15 @@ class _DryComm(Comm):
             self._chain = chain
         self._have |= received
         return received
+
+    def _note_long_list(self, length: int, blocks: Blocks) -> None:
+        lists, line = self._run.script.long_lists, self._line
+        if line not in lists or length > lists[line].length:
+            parts = blocks.compacted().stored_ranges
+            ranges = [range(part.start, min(part.stop, self.nranks), part.step) for part in parts]
+            code = repr(ranges[0] if len(ranges) == 1 else ranges)
+            is_regular = len(ranges) <= _MAX_RANGES_SUGGESTED
+            lists[line] = LongList(line, self.rank, length, code if is_regular else None)
 
 
 class DryRun:
@@ -294,7 +304,7 @@ class DryRun:
         if self._coroutines:
             raise self._deadlock(min(self._coroutines))
         everything = Blocks(range(self.nranks))
-        incomplete = [comm for comm in self.comms if comm.have.bounds != everything.bounds]
+        incomplete = [comm for comm in self.comms if comm.have != everything]
         if incomplete:
             comm = incomplete[0]
             line = self._last_line(comm)

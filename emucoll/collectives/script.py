@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.collectives.blocks import Blocks
-from emucoll.collectives.comm import CallSite
+from emucoll.collectives.comm import CallSite, SourceLine
 
 
 class Operation(NamedTuple):
@@ -33,6 +33,16 @@ class Operation(NamedTuple):
         if self.is_send:
             return f"sends {self.blocks} to rank {self.peer}"
         return f"receives from rank {self.peer}"
+
+
+class LongList(NamedTuple):
+    """A send whose blocks were listed one by one."""
+
+    line: SourceLine
+    rank: int
+    length: int
+    as_ranges: str | None
+    """An expression for the same blocks, if a few ranges make them up."""
 
 
 class Script:
@@ -53,20 +63,25 @@ class Script:
         self.sites: dict[CallSite, int] = {}
         self.site_numbers = array("i")
         """For each message, the number that `sites` gives the call which has sent it."""
+        self.long_lists: dict[SourceLine, LongList] = {}
+        """The longest of each line."""
         self.rounds = 0
         """The length of the longest chain of messages in which each waits for the one before."""
         self.bounds = array("i")
         """The `Blocks.bounds` of all messages, one after another."""
         self._bounds_starts = array("i", [0])
+        self._strides = array("i")
+        """The `Blocks.step` of each message."""
 
     def extend(self, messages: list[int], bounds: list[int], order: list[int]) -> None:
-        """Record further operations. `messages` has four numbers for each: its sender, its
-        receiver, its step, and how many of `bounds` are its own.
+        """Record further operations. `messages` has five numbers for each: its sender, its
+        receiver, its step, the step of its blocks, and how many of `bounds` are its own.
         """
-        senders, receivers, steps, counts = _as_int32(messages).reshape(-1, 4).T
+        senders, receivers, steps, strides, counts = _as_int32(messages).reshape(-1, 5).T
         self.senders.frombytes(senders.tobytes())
         self.receivers.frombytes(receivers.tobytes())
         self.steps.frombytes(steps.tobytes())
+        self._strides.frombytes(strides.tobytes())
         self._bounds_starts.frombytes((counts.cumsum(dtype=np.int32) + len(self.bounds)).tobytes())
         self.bounds.frombytes(_as_int32(bounds).tobytes())
         self.order.frombytes(_as_int32(order).tobytes())
@@ -75,9 +90,11 @@ class Script:
     def sizes(self) -> npt.NDArray[np.int64]:
         """The number of blocks of each message."""
         bounds = np.asarray(self.bounds, dtype=np.int64)
-        blocks_before_range = np.concatenate(([0], np.cumsum(bounds[1::2] - bounds[::2])))
+        spans_before_range = np.concatenate(([0], np.cumsum(bounds[1::2] - bounds[::2])))
         first_ranges = np.asarray(self._bounds_starts) // 2
-        return np.asarray(np.diff(blocks_before_range[first_ranges]), dtype=np.int64)
+        return np.asarray(
+            np.diff(spans_before_range[first_ranges]) // self._strides, dtype=np.int64
+        )
 
     @cached_property
     def totals(self) -> tuple[int, int]:
@@ -118,7 +135,8 @@ class Script:
             owner, peer = (sender, receiver) if entry >= 0 else (receiver, ~sender)
             bounds = self.bounds[self._bounds_starts[message] : self._bounds_starts[message + 1]]
             step = 0 if entry >= 0 else self.steps[message]
-            packed[owner - ranks.start].extend((peer, step, len(bounds), *bounds))
+            stride = self._strides[message]
+            packed[owner - ranks.start].extend((peer, step, stride, len(bounds), *bounds))
         return [numbers.tobytes() for numbers in packed]
 
 
@@ -141,13 +159,14 @@ def _distinct(pairs: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
 
 def unpack_operations(packed: bytes) -> Iterator[Operation]:
     """Yield one rank's operations in their order. Each is packed as its peer (inverted for a
-    receive), its step, the number of its blocks' bounds, and these bounds.
+    receive), its step, the step of its blocks, the number of their bounds, and these bounds.
     """
     numbers, at = memoryview(packed).cast("i"), 0
     while at < len(numbers):
-        peer, step, start = numbers[at], numbers[at + 1], at + 3
-        at = start + numbers[at + 2]
-        yield Operation(peer >= 0, max(peer, ~peer), Blocks.from_bounds(numbers[start:at]), step)
+        peer, step, stride, start = numbers[at], numbers[at + 1], numbers[at + 2], at + 4
+        at = start + numbers[at + 3]
+        blocks = Blocks.from_bounds(numbers[start:at], stride)
+        yield Operation(peer >= 0, max(peer, ~peer), blocks, step)
 
 
 def peers_in(packed: bytes) -> list[int]:
@@ -155,5 +174,5 @@ def peers_in(packed: bytes) -> list[int]:
     numbers, at, peers = memoryview(packed).cast("i"), 0, set()
     while at < len(numbers):  # `unpack_operations` would take several times as long
         peers.add(max(numbers[at], ~numbers[at]))
-        at += 3 + numbers[at + 2]
+        at += 4 + numbers[at + 3]
     return sorted(peers)

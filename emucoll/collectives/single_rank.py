@@ -113,7 +113,8 @@ class _Run:
         """Give a message to the rank that stands for `peer`, as that rank would have got it."""
         receiver = self._standing_for(peer)
         if shift := receiver.rank - peer:
-            shifted = (range(part.start + shift, part.stop + shift) for part in blocks.ranges)
+            parts = blocks.stored_ranges
+            shifted = (range(part.start + shift, part.stop + shift, part.step) for part in parts)
             blocks = Blocks(map(receiver.wrap, shifted))
         receiver.inbox[(sender + shift) % self.nranks].append(blocks)
 

@@ -76,6 +76,9 @@ def case(n: int, broad: bool = True, **options: Any) -> object:
     [
         case(21, broad=False, plan=f"{PLANTED}:WITH_LOOKUP", ranks_per_host="3,1,5"),
         case(3, broad=False, allgather=f"{PLANTED}:all_send_first", record_bytes=12 << 20),
+        # The ranks verify every byte of these messages, whose blocks have a step.
+        case(21, broad=False, allgather="examples.allgathers:pat", record_bytes=50_001),
+        case(21, allgather="examples.allgathers:rail_aligned", ranks_per_host=3),
         case(21, plan=f"{PLANTED}:WITH_RING"),
         case(21, plan=f"{PLANTED}:AFTER_PYTORCH"),
         case(13, allgather="hierarchical", formation="nccl-root"),

@@ -1,6 +1,7 @@
 """Estimates agree with plain simulations: their times, their extrapolations and their intervals."""
 
 import random
+import re
 
 import msgspec
 import pytest
@@ -149,3 +150,20 @@ def test_allgathers_are_compared_by_their_own_times() -> None:
     assert ring.allgather_s == pytest.approx(8 * 0.010, rel=0.25)
     assert 5 * 0.010 <= doubling.allgather_s <= 5 * 0.031
     assert "times as fast as" in next(s.text for s in verdict(result) if s.label == "gather")
+
+
+async def lists_its_blocks(comm: Comm) -> None:
+    n, rank = comm.nranks, comm.rank
+    for distance in (2**power for power in reversed(range((n - 1).bit_length()))):
+        blocks = [(rank + offset) % n for offset in range(0, n - distance, 2 * distance)]
+        await comm.sendrecv((rank - distance) % n, blocks, (rank + distance) % n)
+
+
+def test_a_long_list_of_blocks_gets_its_range_suggested() -> None:
+    allgather = f"{__name__}:lists_its_blocks"
+    result = project(
+        np=16_384, allgather=allgather, cluster=CLUSTER, draws=0, advice=False, budget="5s"
+    )
+    text = " ".join(warning.text for warning in result.warnings)
+    line = lists_its_blocks.__code__.co_firstlineno + 4
+    assert re.search(rf"\.py:{line}, rank .* sends a list .* `range\([01], \d+, 2\)`", text)

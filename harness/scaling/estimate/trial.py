@@ -5,6 +5,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from emucoll.collectives.script import LongList
 from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunError, StoreContent
 from emucoll.harness.runtime.simulation.tasks import Times
@@ -136,6 +137,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The simulation's own work, in events. Unlike its CPU time, this has no noise."""
     messages: int = 0
     """The messages of the user's AllGather."""
+    long_lists: list[LongList] = []
     cpu_s: float = 0.0
     """The CPU time of the run on this machine."""
     running_s: float = 0.0

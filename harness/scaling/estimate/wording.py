@@ -13,7 +13,7 @@ from emucoll.harness.formatting import format_duration, format_size, join_words,
 from emucoll.harness.scaling.estimate.conclude import Estimate
 from emucoll.harness.scaling.estimate.ladder import Ladder
 from emucoll.harness.scaling.estimate.needs import Need
-from emucoll.harness.scaling.estimate.recording.users_lines import location_of
+from emucoll.harness.scaling.estimate.recording.users_lines import Line, location_of
 from emucoll.harness.scaling.estimate.schema import SizeRun
 from emucoll.harness.scaling.estimate.size_runs import describe_failure, failed_run
 from emucoll.harness.scaling.estimate.trial import Request, Trial
@@ -61,6 +61,31 @@ def describe_run(trial: Trial, is_expected: bool = True) -> SizeRun:
 
 def describe_target(ladder: Ladder, was_interrupted: bool = False) -> SizeRun:
     """Return how the run of the target has ended, or why there was none."""
+    run = _describe_target(ladder, was_interrupted)
+    if run.outcome in ("too-slow", "not-tried"):
+        return replace(run, reason=" ".join([run.reason or "", *_suggest_ranges(ladder)]))
+    return run
+
+
+def _suggest_ranges(ladder: Ladder) -> list[str]:
+    """Return what to write in place of each list of blocks that grows with the job."""
+    runs, sentences = ladder.finished(), []
+    earlier = {each.line: each.length for run in runs[:-1] for each in run.long_lists}
+    for line, rank, length, as_ranges in runs[-1].long_lists if runs else ():
+        if as_ranges is not None and length > earlier.get(line, 0):
+            sentences.append(
+                f"At {location_of(Line(*line, function=''))}, rank {rank:,} of {runs[-1].n:,} "
+                f"sends a list of {length:,} items, which is the same as `{as_ranges}`."
+            )
+    if sentences:
+        sentences.append(
+            "Send ranges instead, since one takes no longer to simulate than a single block. "
+            "`comm.wrap` takes a range that goes past the last rank."
+        )
+    return sentences
+
+
+def _describe_target(ladder: Ladder, was_interrupted: bool) -> SizeRun:
     question = ladder.question
     need, run = ladder.need(question.target), ladder.at_target
     if run is not None:

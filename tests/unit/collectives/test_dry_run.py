@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from emucoll.collectives import CoroutineAllGather, dry_run
+from emucoll.collectives import Comm, CoroutineAllGather, dry_run
 from emucoll.collectives.comm import AllGatherFunction
 from emucoll.collectives.doubling import hierarchical, recursive_doubling
 from emucoll.collectives.dry_run import DryRun
@@ -41,6 +41,7 @@ def assert_each_block_arrives_once(script: Script) -> None:
         (hierarchical, 8),
         (hierarchical, (3, 1, 5)),
         (examples.hierarchical, (3, 1, 5)),
+        (examples.pat, (3, 1, 5)),
     ],
 )
 def test_right_for_any_n(function: AllGatherFunction, ranks_per_host: RanksPerHost) -> None:
@@ -55,6 +56,56 @@ def test_doubling_has_the_textbook_counts(function: AllGatherFunction, n: int) -
     assert script.rounds == log_n
     assert script.totals == (n * log_n, n * (n - 1))
     assert len(script.pairs) == n * log_n // 2
+
+
+@pytest.mark.parametrize(("hosts", "gpus"), [(1, 8), (7, 1), (5, 3), (37, 8)])
+def test_messages_between_hosts_stay_on_their_rail(hosts: int, gpus: int) -> None:
+    script = run(examples.rail_aligned, hosts * gpus, gpus)
+    assert_each_block_arrives_once(script)
+    for sender, receiver in zip(script.senders, script.receivers, strict=True):
+        assert sender // gpus == receiver // gpus or sender % gpus == receiver % gpus
+
+
+async def passes_on_everything_far_first(comm: Comm) -> None:
+    for power in reversed(range((comm.nranks - 1).bit_length())):
+        before, after = ((comm.rank + way * 2**power) % comm.nranks for way in (-1, 1))
+        await comm.sendrecv(before, comm.have, after)
+
+
+async def rails_of_uneven_hosts(comm: Comm) -> None:
+    """The first ranks of the hosts gather their own blocks, and only then everything else."""
+    hosts, distance = len(comm.hosts), 1
+    while comm.rank == comm.host_ranks[0] and distance < hosts:
+        before, after = (comm.leaders[(comm.host + way * distance) % hosts] for way in (-1, 1))
+        await comm.sendrecv(before, comm.have, after)
+        distance *= 2
+    await passes_on_everything_far_first(comm)
+
+
+@pytest.mark.parametrize(
+    ("function", "n", "ranks_per_host", "most_ranges"),
+    [
+        (examples.pat, 768, 8, 2),
+        (examples.pat, 777, 8, 2),
+        (examples.rail_aligned, 776, 8, 2),
+        (passes_on_everything_far_first, 777, 8, 32),
+        (rails_of_uneven_hosts, 768, (8, 4), 32),
+    ],
+)
+def test_blocks_with_a_step_stay_a_few_ranges(
+    function: AllGatherFunction, n: int, ranks_per_host: RanksPerHost, most_ranges: int
+) -> None:
+    script = run(function, n, ranks_per_host)
+    sent = [each.blocks for packed in script.pack(range(n)) for each in unpack_operations(packed)]
+    assert max(len(blocks.stored_ranges) for blocks in sent) <= most_ranges
+    assert sum(map(len, sent)) == 2 * script.totals[1]
+
+
+def test_a_step_may_exceed_32_bits() -> None:
+    async def exchange(comm: Comm) -> None:
+        await comm.sendrecv(1 - comm.rank, range(comm.rank, 2, 2**40))
+
+    assert_each_block_arrives_once(run(exchange, 2))
 
 
 def test_only_leaders_leave_their_host() -> None:

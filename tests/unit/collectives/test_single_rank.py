@@ -10,7 +10,7 @@ from emucoll.collectives.comm import AllGatherFunction
 from emucoll.collectives.script import unpack_operations
 from emucoll.collectives.single_rank import run_single_rank
 from emucoll.errors import LocalProtocolError
-from examples.allgathers import hierarchical, recursive_doubling
+from examples.allgathers import hierarchical, pat, recursive_doubling
 from tests.planted.allgathers import ring
 from tests.planted.slow_allgathers import one_root
 
@@ -88,7 +88,7 @@ def run_alone(
 @pytest.mark.sampled
 @pytest.mark.parametrize(("n", "per_host"), [(32, 8), (16, 1), (30, 8), (36, (8, 4))])
 @pytest.mark.parametrize(
-    "function", [ring, ring_with_even_ranks_first, ring_of_leaders, one_root, hierarchical]
+    "function", [ring, ring_with_even_ranks_first, ring_of_leaders, one_root, hierarchical, pat]
 )
 def test_each_rank_receives_the_messages_of_the_dry_run(
     function: AllGatherFunction, n: int, per_host: int | tuple[int, ...]

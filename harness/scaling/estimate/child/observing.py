@@ -62,7 +62,8 @@ def observe(
         if only_ranks.setdefault(calls[label].site, only_rank) != only_rank:
             only_ranks[calls[label].site] = None
     polls = {calls[label].site for label in run.path.polls if label in calls}
-    messages = 0 if run.script_times is None else len(run.script_times.script.senders)
+    script = None if run.script_times is None else run.script_times.script
+    messages = 0 if script is None else len(script.senders)
     sent_bytes = 0 if messages else sum(each.counters.bytes_sent for each in run.world.networks)
     return Trial(
         n=run.spec.nranks,
@@ -75,6 +76,7 @@ def observe(
         calls=run.program_calls(),
         work=run.spec.nranks + run.loop.events + 2 * messages + sent_bytes / _BYTES_PER_EVENT,
         messages=messages,
+        long_lists=[] if script is None else list(script.long_lists.values()),
         sending_s=max((each.wire.busy_s for each in run.world.networks), default=0.0),
     )
 

@@ -46,7 +46,7 @@ def test_a_lone_rank_keeps_its_place_in_a_larger_job(rank: int, in_larger_job: i
 def test_computations_add_up_only_along_messages(bystander_s: float, ranks: list[int]) -> None:
     """Rank 0 computes and then sends to rank 1. What it computes afterwards delays nobody."""
     script = Script(3)
-    script.extend([0, 1, 0, 0], [], [0, ~0])
+    script.extend([0, 1, 0, 1, 0], [], [0, ~0])
     computations = [
         Computed(position=0, rank=0, stack=(HELPER,), seconds=1.0),
         Computed(position=0, rank=2, stack=(HELPER,), seconds=bystander_s),

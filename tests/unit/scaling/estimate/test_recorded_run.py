@@ -115,7 +115,7 @@ def test_an_allgather_that_is_computed_from_its_messages_has_its_lines() -> None
 def test_the_path_through_messages_ends_in_the_rank_that_ends_last() -> None:
     """Rank 1 waits until second 5 for rank 0. Rank 2 has a later entry, but is done sooner."""
     script = Script(4)
-    script.extend([0, 1, 0, 0, 3, 2, 0, 0], [], [0, ~0, 1, ~1])
+    script.extend([0, 1, 0, 1, 0, 3, 2, 0, 1, 0], [], [0, ~0, 1, ~1])
     script.labels = ["late send", "late receive", "early send", "early receive"]
     done_s, arrivals_s = np.array([4.0, 6.0, 1.0, 2.0]), np.array([5.0, 1.5])
     times = ScriptTimes(script, np.zeros(4), done_s, arrivals_s, np.array([4.0, 6.0, 2.0, 1.0]))
