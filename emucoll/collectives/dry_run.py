@@ -209,7 +209,7 @@ class DryRun:
                 warnings.catch_warnings(record=True) as self._warnings,
                 redirect_stdout(sys.stderr),
                 guarded(),
-                Sharing().active(),
+                Sharing.job(),
             ):
                 warnings.filterwarnings("always", message=".*was never awaited")
                 self._run_ranks()

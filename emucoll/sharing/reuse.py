@@ -3,7 +3,7 @@
 import builtins
 import math
 import sys
-from collections import ChainMap, OrderedDict
+from collections import ChainMap, OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -111,7 +111,7 @@ class _Record:
 
 
 class Sharing:
-    """The shared results of one simulation."""
+    """The shared results of a job."""
 
     current: ClassVar["Sharing | None"] = None
 
@@ -122,6 +122,8 @@ class Sharing:
         self._slow_s, self._on_reuse = slow_s, on_reuse
         self.on_time: Callable[[float], object] = lambda seconds: None
         """Gets the CPU time that the running rank would have needed more, or less, by itself."""
+        self.saved_s: dict[Site, float] = defaultdict(float)
+        """The CPU time that each site has saved all ranks."""
         self.refused: dict[Site, str] = {}
         """The latest reason against each site."""
         self._records: dict[int, _Record] = {}
@@ -131,31 +133,39 @@ class Sharing:
         self._size_bytes = 0
         self._spared_s = 0.0
         self._found: Any = None
+        self._is_running = False
+
+    @classmethod
+    @contextmanager
+    def job(cls) -> Iterator["Sharing"]:
+        """Share among the ranks of one job, whose code must have been loaded."""
+        with (sharing := cls.current or cls()).chosen():
+            if sharing._is_running:  # such as the dry run that a simulation needs
+                yield sharing
+                return
+            names = rewriting.FIND, rewriting.TAKE, rewriting.KEEP, rewriting.KEEP_VARIABLES
+            methods = sharing._find, sharing._take, sharing._keep, sharing._keep_variables
+            vars(builtins).update(zip(names, methods, strict=True))
+            sharing._note_tables_of_imports()
+            sharing._records, sharing._size_bytes, sharing._is_running = {}, 0, True
+            rewriting.switch_all(sharing._slow_s < math.inf)
+            try:
+                with rewriting.rewriting_imports():
+                    yield sharing
+            finally:
+                rewriting.switch_all(False)
+                sharing._is_running = False
+                sharing._entries.clear()
+                sharing._constants.clear()
 
     @contextmanager
-    def active(self) -> Iterator["Sharing"]:
-        """Share within the block, unless an outer block does. The code must have been loaded."""
-        if Sharing.current is not None:
-            yield Sharing.current
-            return
-        names = rewriting.FIND, rewriting.TAKE, rewriting.KEEP, rewriting.KEEP_VARIABLES
-        methods = self._find, self._take, self._keep, self._keep_variables
-        vars(builtins).update(zip(names, methods, strict=True))
-        self._note_tables_of_imports()
-        Sharing.current = self
-        rewriting.switch_all(self._slow_s < math.inf)
+    def chosen(self) -> Iterator[None]:
+        """Let the jobs within the block use this object."""
+        outer, Sharing.current = Sharing.current, self
         try:
-            with rewriting.rewriting_imports():
-                yield self
+            yield
         finally:
-            Sharing.current = None
-            rewriting.switch_all(False)
-            self._entries.clear()
-            self._constants.clear()
-
-    def saved_s(self) -> dict[Site, float]:
-        """Return the CPU time that each site has saved all ranks."""
-        return {each.site: each.saved_s for each in self._records.values() if each.saved_s}
+            Sharing.current = outer
 
     def running_sites(self) -> list[Site]:
         """Return the sites whose evaluation has begun, and has not ended with a result."""
@@ -239,6 +249,7 @@ class Sharing:
         self._found = entry.results if record.site.kind == "statements" else entry.results[0]
         record.count, record.total_s = record.count + 1, record.total_s + entry.seconds
         record.saved_s += entry.seconds
+        self.saved_s[record.site] += entry.seconds
         self._spared_s += entry.seconds
         self.on_time(entry.seconds)
         self._on_reuse(Reuse(record.site, frame, entry.seconds, entry.result_bytes))

@@ -124,7 +124,7 @@ class VirtualRun(SimulatedCluster):
         replays = any(is_vectorized(self.spec, self.setting, gather) for gather in coroutines)
         with (
             simulating(self.outcome.files, self.spec.private_files, replays) as self.files,
-            Sharing().active() as sharing,
+            Sharing.job() as sharing,
         ):
             sharing.on_time = self._add_to_turn
             self._simulate(has_users_code=True)

@@ -77,7 +77,7 @@ def run_sharing(source: str, folder: Path, sharing: Sharing | None = None) -> Sh
     try:
         modules = loading._import_for_ranks("program", f"{name}:main")
         copies: list[dict[str, ModuleType]] = [{} for _ in range(RANKS)]
-        with sharing.active():
+        with sharing.chosen(), Sharing.job():
             if modules.copied_because is None:
                 said = _run(lambda _: sys.modules[name].main, lambda _, step: step())
             else:
@@ -93,6 +93,6 @@ def run_sharing(source: str, folder: Path, sharing: Sharing | None = None) -> Sh
     lines = source.splitlines()
     return Shared(
         said,
-        {lines[site.lines[0] - 1].strip() for site in sharing.saved_s()},
+        {lines[site.lines[0] - 1].strip() for site in sharing.saved_s},
         {lines[site.lines[0] - 1].strip(): why for site, why in sharing.refused.items()},
     )

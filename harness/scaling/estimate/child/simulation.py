@@ -68,13 +68,14 @@ from emucoll.harness.scaling.estimate.trial import (
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.loading import users_modules
-from emucoll.sharing.reuse import Reuse, Sharing
+from emucoll.sharing.reuse import SLOW_S, Reuse, Sharing
 
 STOP = signal.SIGUSR1
 """The signal with which the parent asks for what a run has shown so far."""
 ASK = signal.SIGURG
 """The signal with which it asks for a Status. A process that cannot answer yet ignores this one."""
 _NOTICEABLE_TURN_S = 1.0
+_MIN_SLOW_SHARE = 0.1
 _MIN_ALLOCATED_BYTES = 16 * 2**20
 """What the process must grow by between two readings, for one rank to be the cause."""
 
@@ -133,7 +134,9 @@ class SampledSimulation:
         """By rank and stack. Unlike the held bytes of each rank, these never fall."""
         self._held_bytes: Counter[int] = Counter()
         self._peak_bytes: Counter[int] = Counter()
-        self._sharing, self._shared_work = Sharing(on_reuse=self._note_reuse), SharedWork()
+        # A smaller run has to share what the target will, or it would not predict the target.
+        slow_s = SLOW_S * max(_MIN_SLOW_SHARE, request.n / question.target)
+        self._sharing, self._shared_work = Sharing(slow_s, self._note_reuse), SharedWork()
         self._reused_s: dict[Stack, float] = defaultdict(float)
         """The part of all ranks' computation that they have not executed."""
         self._holders: set[tuple[int | None, object]] = set()
@@ -161,7 +164,7 @@ class SampledSimulation:
             self._keep_shared_imports(resolved.workload.user_modules)
             DryRun.locate = self._calls.in_dry_run
             self._began_s, self._began_bytes = process_time(), rss_bytes()
-            with self._sharing.active():
+            with self._sharing.chosen():
                 self._simulate(resolved, setting)
         except OverLimit:  # one rank has computed for twice the budget, or is blocked
             self.end("stopped")
@@ -369,7 +372,7 @@ class SampledSimulation:
             trial,
             busy=self._sampler.busiest_stack(),
             busiest_ranks=busiest,
-            shared=describe_sites(self._sharing.saved_s()),
+            shared=describe_sites(self._sharing.saved_s),
             moved_lines=self._sampler.moved_lines(),
             collisions=self._collisions.collisions(has_finished=ending == "finished"),
             memory=memory,

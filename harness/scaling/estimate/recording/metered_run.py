@@ -56,7 +56,7 @@ class MeteredRun(VirtualRun):
 
     def run(self) -> Outcome:
         """See VirtualRun. A meter has to see what each rank does by itself."""
-        with Sharing(slow_s=math.inf).active():
+        with Sharing(slow_s=math.inf).chosen():
             return super().run()
 
     def _make_program(self, make_ranks: Callable[..., ProgramRanks], job: Job) -> ProgramRanks:
