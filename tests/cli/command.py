@@ -212,7 +212,7 @@ def is_sampled_run(pid: int) -> bool:
     """Whether this is the process in which a profile runs its target."""
     with suppress(OSError):
         *_, flag, module, _ = [b"", b"", *Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")]
-        return flag == b"-m" and module.endswith(b"sampled.process")
+        return flag == b"-m" and module.endswith(b"child.process")
     return False
 
 

@@ -155,10 +155,11 @@ def test_a_killed_check_changes_nothing_and_the_next_one_removes_its_files(
 def test_the_runs_of_a_killed_check_end_with_it(
     top: Path, tmp_path: Path, emucoll: Commands
 ) -> None:
-    has_begun = tmp_path / "has-begun"
+    (direct := tmp_path / "direct").mkdir()
+    has_begun, env = direct / "has-begun", {"EMUCOLL_DIRECT": str(direct)}
     endless = f"open('{has_begun}', 'w').close()\n    while True: pass"
     write(top, {"sub/hello.py": f"{PROGRAM}    {endless}\n"})
-    with emucoll.start(*CHECK.split(), cwd=top / "sub") as running:
+    with emucoll.start(*CHECK.split(), cwd=top / "sub", env=env) as running:
         running.until(has_begun.exists)
         send(running.process.pid, signal.SIGKILL)
         running.no_process_left(within_s=PATIENCE_S)

@@ -117,6 +117,21 @@ def gain_right_to_mount() -> None:
     _set_capabilities(are_effective=False)
 
 
+def namespace_to_return_to() -> Namespace:
+    """Open the calling thread's namespace. After `unshare --map-root-user`, nobody could join that
+    again, so the thread first moves to a copy of it. Raises OSError.
+    """
+    namespace = Namespace.of("thread-self")
+    try:
+        namespace.join(posix.getcwd())
+    except PermissionError:
+        namespace.close()
+        with _using_capabilities():
+            call_libc("unshare", _CLONE_NEWNS)
+        return Namespace.of("thread-self")
+    return namespace
+
+
 def mount_all(overlays: list[Overlay], writable: list[str], guarded: list[str]) -> dict[str, int]:
     """Return 0 or the kernel's error for each overlay. The `writable` paths stay real. The
     `guarded` ones are shown read-only, even within one of the others. Raises OSError.

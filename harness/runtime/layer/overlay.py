@@ -107,7 +107,7 @@ def mounting_in_this_process(layer: Layer, plan: Confinement) -> Iterator[Namesp
     `gain_right_to_mount`. The calling thread can join the namespace and leave it again.
     """
     working_folder = os.getcwd()
-    with closing(Namespace.of("thread-self")) as outside:
+    with closing(mounts.namespace_to_return_to()) as outside:
         try:
             errors = mounts.mount_all(_prepare(layer, plan), *_real_paths(plan))
             namespace = Namespace.of("thread-self")
