@@ -33,10 +33,14 @@ class Program:
         self.methods: dict[str, list[tuple[Source, Function]]] = defaultdict(list)
         self.operators: list[tuple[Source, Function]] = []
         """The methods that Python calls without their name, apart from constructors."""
+        self.has_generator_input = False
+        """Whether `send` may hand a value to the user's own code."""
         self._sources = list(sources.values())
         self._mentions: dict[str, list[Place]] = defaultdict(list)
         """The attributes and the variables outside of functions, by their name."""
         self._aliases: dict[str, set[str]] = defaultdict(set)
+        self._classes = {"cls", ""}
+        """What may stand for a class. A call such as `type(self)` has no name."""
         self._texts: set[object] = set()
         """The names that `getattr` is asked for. None stands for a computed one."""
         for source in self._sources:
@@ -59,6 +63,10 @@ class Program:
                         self._mentions[variable] += ((source, each) for each in names)
             case ast.Call(ast.Name("getattr"), [_, text, *_]):
                 self._texts.add(text.value if isinstance(text, ast.Constant) else None)
+            case ast.ClassDef(name):
+                self._classes.add(name)
+            case ast.Yield() if not isinstance(source.parents[node], ast.Expr):
+                self.has_generator_input = True
             case ast.MatchClass():
                 self._texts.add(None)
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) if _is_method(source, node):
@@ -78,12 +86,9 @@ class Program:
     def is_fixed(self, name: str) -> bool:
         """Return whether a global or a member of a class keeps the value of its definition."""
         changes = [
-            place
-            for place in self._mentions.get(name, ())
-            if not isinstance(place[1].ctx, ast.Load)
-        ]  # type: ignore[attr-defined]
-        changes = [
-            place for place in changes if name_of(getattr(place[1], "value", place[1])) != "self"
+            (source, node)
+            for source, node in self._mentions.get(name, ())
+            if not _is_load(node) and name_of(getattr(node, "value", node)) != "self"
         ]
         definitions = (source.parents.get(source.parents[node]) for source, node in changes)
         is_once = len(changes) <= 1 and all(
@@ -97,7 +102,7 @@ class Program:
         scope = source.scopes[target] if is_name else source.parents[source.parents[target]]  # type: ignore[index]
         if scope is None:
             return self.readers_anywhere(name)
-        if is_name is False and (None, "super") in source.mentions:
+        if not is_name and (None, "super") in source.mentions:
             self._refuse_super(source, scope, target)
         return ((source, each) for each in source.mentions[scope, name] if _is_read(source, each))
 
@@ -137,9 +142,8 @@ class Program:
             return None
         statement = source.parents[binders[0]]
         path = [getattr(statement, "module", None), binders[0].name]
-        package, *_, name = (
-            ".".join(filter(None, [*path, getattr(function, "attr", None)])).split(".") * 2
-        )
+        words = ".".join(filter(None, [*path, getattr(function, "attr", None)])).split(".")
+        package, name = words[0], words[-1]
         if package in self.names or getattr(statement, "level", None):
             return None
         return name if package in _LIBRARIES else f"{package}.{name}"
@@ -159,15 +163,15 @@ class Program:
                 for other in self._sources
                 for each in other.binders.get((None, name), ())
             ]
-        if any(not isinstance(node.ctx, ast.Load) for _, node in self._mentions.get(name, ())):  # type: ignore[attr-defined]
+        if not all(_is_load(node) for _, node in self._mentions.get(name, ())):
             raise NotShareable(f"{name} may be any function")
         for other, node in dict.fromkeys([*binders, *self.methods.get(name, ())]):
             if isinstance(node, ast.ClassDef):
                 yield from self._constructors(other, node)
             elif isinstance(node, Function):
-                is_method = _is_method(other, node) and "staticmethod" not in _decorators_of(node)
+                is_method = "staticmethod" not in _decorators_of(node) and _is_method(other, node)
                 # `Class.method(self, table)` names the first argument itself.
-                is_named = name_of(getattr(function, "value", function))[:1].isupper()
+                is_named = name_of(getattr(function, "value", function)) in self._classes
                 for is_bound in {is_method, is_method and not is_named}:
                     yield other, node, is_bound
             elif not (isinstance(node, ast.alias) and self._is_own_import(other, node)):
@@ -194,10 +198,8 @@ class Program:
         words = {
             name_of(part) or getattr(part, "arg", "") for node in fields for part in ast.walk(node)
         }
-        if words & {"ClassVar", "InitVar", "KW_ONLY", "init", "kw_only"} or at not in (
-            *names,
-            *range(len(names)),
-        ):
+        is_field = at in names or at in range(len(names))
+        if not is_field or words & {"ClassVar", "InitVar", "KW_ONLY", "init", "kw_only"}:
             raise NotShareable(f"the fields of {cls.name} are not followed")
         return ast.Attribute(ast.Name(cls.name), at if isinstance(at, str) else names[at])
 
@@ -206,7 +208,11 @@ def _is_read(source: Source, node: ast.AST) -> bool:
     """`x += y` reads `x`, too."""
     user = source.parents[node]
     is_updated = isinstance(user, ast.AugAssign) and user.target is node
-    return is_updated or isinstance(getattr(node, "ctx", None), ast.Load)
+    return is_updated or _is_load(node)
+
+
+def _is_load(node: ast.AST) -> bool:
+    return isinstance(getattr(node, "ctx", None), ast.Load)
 
 
 def _is_method(source: Source, function: ast.AST) -> bool:

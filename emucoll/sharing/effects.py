@@ -22,6 +22,7 @@ from types import (
     MethodType,
     ModuleType,
     NoneType,
+    SimpleNamespace,
 )
 from typing import Any, NamedTuple, TypeGuard
 
@@ -52,6 +53,7 @@ _LAYOUT_METHODS = {"Job.host", "Job.host_ranks", "Comm.wrap"}
 """The properties and the methods of emucoll that only describe the job."""
 _GENERATING_MODULES = {"collections", "dataclasses", "functools", "reprlib", "typing"}
 _LIBRARY_CODE = {FunctionType, BuiltinFunctionType, type, np.ufunc, type(np.sum)}
+_PLAIN_LOOKUPS = object.__getattribute__, SimpleNamespace.__getattribute__
 _MISSING = object()
 _uniform_tuples: dict[int, object] = {}
 """The latest ones by their id, since all ranks read the same `comm.hosts`."""
@@ -223,7 +225,7 @@ class Inputs:
         if type(owner) is ModuleType:
             return vars(owner).get(name) if name in vars(owner) else _refuse(name)
         member = _member_of(type(owner), name)
-        if _member_of(type(owner), "__getattribute__").__class__ is FunctionType:
+        if _member_of(type(owner), "__getattribute__") not in _PLAIN_LOOKUPS:
             _refuse(owner)
         if name in _dictionary_of(owner) and not hasattr(type(member), "__set__"):
             return vars(owner)[name]

@@ -41,6 +41,8 @@ _MAX_FIRST_PARTS = 1000
 _MAX_BYTES, _MAX_SHARE_OF_MEMORY = 2**29, 1 / 8
 _ENTRY_BYTES, _CONSTANT_BYTES = 1000, 200
 _UNBOUND = object()
+_DOUBTS = NotShareable, AttributeError, LookupError, RecursionError, TypeError, ValueError
+"""An object that cannot be inspected must not fail its rank."""
 
 
 class Reuse(NamedTuple):
@@ -232,7 +234,7 @@ class Sharing:
                 raise NotShareable("each rank has its own classes")
         except OverflowError:
             return _Evaluation()
-        except (NotShareable, RecursionError) as reason:
+        except _DOUBTS as reason:
             self._refuse(record, reason)
             return None
         return _Evaluation(key, inputs, _outputs_in(namespace, site))
@@ -274,7 +276,7 @@ class Sharing:
                 entry.times_s.append(seconds)
                 entry.seconds, shared = median_low(entry.times_s), entry.results
                 record.measured_s += seconds
-            except (NotShareable, RecursionError) as reason:
+            except _DOUBTS as reason:
                 self._refuse(record, reason)
         self._end_own_work(record, ended_s)
         return shared
@@ -302,6 +304,7 @@ class Sharing:
         if results is None:
             results = _new_outputs(record.site, frame, evaluation.earlier_outputs)
         description = Description(results, inputs, self._constants)
+        entry.is_portable = not description.classes
         if any(description.shapes):
             if (signature := tuple(description.signature)) not in record.proven:
                 program = self._program_of(record.site.source)

@@ -42,7 +42,7 @@ _COPYING_FUNCTIONS = {
 _BLIND_FUNCTIONS = {"enumerate", "len", "list", "next", "print", "reversed", "str", "tuple", "zip"}
 """They do the same for instances of two copies of a class."""
 _SENDING_METHODS = {
-    *("debug", "error", "format", "index", "info", "join", "multi_get", "multi_set", "send"),
+    *("debug", "error", "format", "index", "info", "join", "multi_get", "multi_set"),
     *("sendrecv", "wait", "warning"),
 }
 _ADDING_METHODS = {"difference", "extend", "intersection", "isdisjoint", "union", "update"}
@@ -75,26 +75,31 @@ def prove_unchanged(program: Program, site: Site, results: list[set[Shape]]) -> 
     """Raise NotShareable unless the results of a site are only read. Return whether the code may
     notice of which class an instance is, as by comparing it.
     """
-    flow, first = _Flow(program, site), site.nodes[0]
+    flow, first = _Flow(program), site.nodes[0]
     match site.kind:
         case "expression":
             flow.reach(site.source, first, results[0])
         case "body":
             flow.return_from(site.source, first, results[0])
         case "statements":
+            building = site.contents.difference(site.inputs)  # here they are new objects
             for name, shapes in zip(site.outputs, results, strict=True):
-                flow.assign(site.source, name, shapes)
+                readers = program.readers_of(site.source, name, name.id) if shapes else ()
+                for source, node in readers:
+                    is_new = node in building and isinstance(node, ast.Name)
+                    flow.reach(source, node, () if is_new else shapes)
+    for shape in _all_within(set().union(*results)):
+        if shape.is_instance:  # sorting or printing a list calls the operators of its items
+            flow.pass_to_operators(shape, first_position=0)
     flow.follow()
-    return any(map(_has_instances, flow.inspected))
+    return any(shape.is_instance for shape in _all_within(flow.inspected))
 
 
 class _Flow:
     """The expressions that may evaluate to a part of the result, each with that part's shape."""
 
-    def __init__(self, program: Program, site: Site) -> None:
+    def __init__(self, program: Program) -> None:
         self._program = program
-        self._building = site.contents.difference(site.inputs) if site.kind == "statements" else ()
-        """Where the site's statements use their own new objects."""
         self._pending: list[tuple[Source, ast.AST, Shape]] = []
         self._reached: set[tuple[ast.AST, Shape]] = set()
         self._containers: dict[object, Shape] = {}
@@ -107,8 +112,6 @@ class _Flow:
     def follow(self) -> None:
         while self._pending:
             source, node, shape = self._pending.pop()
-            if shape.is_instance:
-                self._bind_methods(self._program.operators, shape)
             self._use(source, node, shape)
         for shape in self._enumerated & self._subscripted:
             if shape.kind is defaultdict:
@@ -116,7 +119,7 @@ class _Flow:
 
     def reach(self, source: Source, node: ast.AST, shapes: Iterable[Shape]) -> None:
         for shape in list(shapes):
-            if (node, shape) not in self._reached and node not in self._building:
+            if (node, shape) not in self._reached:
                 self._reached.add((node, shape))
                 self._pending.append((source, node, shape))
 
@@ -182,15 +185,16 @@ class _Flow:
             case ast.Starred() if not isinstance(source.parents[user], ast.Call):
                 self.reach(source, user, shape.items)
             case ast.Starred() | ast.AugAssign() | ast.keyword() | ast.Dict():
+                self._use_as_operand(shape)
                 self._require(source, node, not _parts(shape))
             case ast.BinOp():
-                self._pass_to_operators(shape)
+                self._use_as_operand(shape)
                 parts = set() if shape.kind is np.ndarray else _parts(shape)
                 self.reach(source, user, self._container(user, parts))
             case ast.Compare(_, [ast.Is() | ast.IsNot()], [ast.Constant()]):
                 pass
             case ast.Compare(_, operators):
-                self._pass_to_operators(shape)
+                self._use_as_operand(shape)
                 is_second = self._shared_operands.setdefault(user, node) is not node
                 is_identity = any(isinstance(each, ast.Is | ast.IsNot) for each in operators)
                 has_own_equality = shape.kind is None or any(
@@ -198,10 +202,17 @@ class _Flow:
                 )
                 self._require(source, node, not is_second or (has_own_equality and not is_identity))
             case ast.Subscript(ctx=context):  # it is the key
-                self._pass_to_operators(shape)
+                self._use_as_operand(shape)
                 self._require(source, node, isinstance(context, ast.Load))
             case ast.Lambda():
-                self._require(source, node, getattr(source.parents[user], "arg", None) == "key")
+                keyword, call, *_ = source.around(user)
+                is_sorting = name_of(getattr(call, "func", call)) in (
+                    "max",
+                    "min",
+                    "sort",
+                    "sorted",
+                )
+                self._require(source, node, is_sorting and getattr(keyword, "arg", None) == "key")
             case _:
                 is_test = node is getattr(user, "test", None) or isinstance(user, ast.comprehension)
                 is_read = isinstance(user, ast.UnaryOp | ast.FormattedValue | ast.Slice)
@@ -302,12 +313,15 @@ class _Flow:
                 self._require(source, method, decorators <= {"property", "setter"})
                 self._bind(source, method, 0, shape)
 
-    def _pass_to_operators(self, shape: Shape) -> None:
-        """The other operand may be an object of the user's."""
-        self.inspected.add(shape)
+    def pass_to_operators(self, shape: Shape, first_position: int = 1) -> None:
+        """Follow an operand into the methods that the other operand may have."""
         for source, method in self._program.operators:
-            for position in range(1, len(parameters_of(method))):
+            for position in range(first_position, len(parameters_of(method))):
                 self._bind(source, method, position, shape)
+
+    def _use_as_operand(self, shape: Shape) -> None:
+        self.inspected.add(shape)
+        self.pass_to_operators(shape)
 
     def _bind(
         self, source: Source, function: Function | ast.Lambda, at: int | str, shape: Shape
@@ -356,9 +370,11 @@ class _Flow:
         self.inspected |= {shape} if name in (*_ADDING_METHODS, "get", "index") else set()
         if name in _ADDING_METHODS:
             self._require(source, call, not _parts(shape))
+        elif name == "send":
+            self._require(source, call, not self._program.has_generator_input)
         elif name not in _SENDING_METHODS and not (at == 0 and name in ("get", "recv")):
             is_container_method = hasattr(list, name) or hasattr(dict, name) or hasattr(set, name)
-            is_stored = name == "set"  # a store takes only text
+            is_stored = name == "set" and at != 0  # a store takes only text
             self._require(source, call, is_stored or (bool(callees) and not is_container_method))
         return None
 
@@ -396,8 +412,13 @@ def _parts(shape: Shape) -> set[Shape]:
     return shape.items | shape.values
 
 
-def _has_instances(shape: Shape) -> bool:
-    return shape.is_instance or any(_has_instances(part) for part in _parts(shape) - {shape})
+def _all_within(shapes: set[Shape]) -> set[Shape]:
+    found, pending = set(), list(shapes)
+    while pending:
+        if (shape := pending.pop()) not in found:
+            found.add(shape)
+            pending += _parts(shape).union(*shape.attributes.values())
+    return found
 
 
 def _depth(shape: Shape) -> int:

@@ -163,13 +163,17 @@ def test_an_interrupted_profile_reports_its_measurements(
         "class Lasts(TcpStoreRing):\n"
         "    async def form(self, rank, job):\n"
         f"        if job.nranks == {n} and rank.rank == 0:\n"
-        f"            pathlib.Path('there').touch()\n"
+        f"            pathlib.Path('direct/there').touch()\n"
         f"            {'await asyncio' if n == 24 else 'time'}.sleep(600)\n"
         "        return await super().form(rank, job)\n"
     )
     flags = ("--formation", "lasts:Lasts", "-np", "4,8,12,16,24", "--target", 512, "--repeat", 1)
-    with emucoll.start("profile", *flags, "--no-sample", "--json", cwd=tmp_path) as running:
-        running.until((tmp_path / "there").exists)
+    (direct := tmp_path / "direct").mkdir()
+    env = {"EMUCOLL_DIRECT": str(direct)}
+    with emucoll.start(
+        "profile", *flags, "--no-sample", "--json", cwd=tmp_path, env=env
+    ) as running:
+        running.until((direct / "there").exists)
         send(running.process.pid, signal.SIGINT)
         ended = running.end(60)
     assert ended.exit_code == 130

@@ -197,6 +197,9 @@ CHANGES = {
     "pairs": "[row.append(rank) for _, row in enumerate(table)]",
     "operator": "Box([]) + table",
     "reflection": "locals()['table'].append(rank)",
+    "decorator": "decorated(table)",
+    "generator": "taker = take(); next(taker); taker.send(table)",
+    "method through its class": "Box.fill(Box([]), table)",
     "one rank": "rank == 4 and table.clear()",
     "identity": "await comm.send(table is rows(n))",
 }
@@ -236,6 +239,14 @@ def test_a_rank_that_changes_a_result_affects_no_other(name: str, tmp_path: Path
             content: list
             def __add__(self, other):
                 other.append(0)
+            def fill(self, other):
+                other.append(1)
+        @(lambda function: lambda table: table.append(2))
+        def decorated(table):
+            pass
+        def take():
+            {"(yield).append(3)" if name == "generator" else "pass"}
+            yield
         def grow(rank, row):
             row.append(rank)
         def rows(n):
@@ -257,6 +268,7 @@ def test_a_rank_that_changes_a_result_affects_no_other(name: str, tmp_path: Path
         "rows = np.zeros((n, 2)); rows[1].fill(rank); WAIT; await comm.send(rows[1, 0])",
         "x = np.zeros(n); np.add(x, rank, out=x); WAIT; await comm.send(x[0])",
         "d = collections.defaultdict(list, a=[1]); d[rank]; WAIT; await comm.send(len(d))",
+        "t = [[0]]\nfor _ in 1, 2:\n for _ in [0]: r = t[0]; r.append(1); t = [[5]]\n WAIT\nreturn r",
         "x = 0.0 if rank % 2 else -0.0; await comm.send([x for _ in range(n)])",
         "x = (1, 1.0, True)[rank % 3]; await comm.send([x for _ in range(n)])",
     ],
