@@ -32,10 +32,7 @@ TARGET = 2048
 PLAIN_OVER_BUDGET = 1.5
 """The CPU time of the base's plain run, including its imports, as a multiple of the check's budget.
 
-The budget follows that run so that it forces a check to skip on any machine. It cannot be much
-smaller: a run that skips takes 8 s, since it first computes for 2 s and then starts again, and
-emucoll stops a run that is too slow after 40% of its budget. With the smallest budget that it
-accepts, every check would be inconclusive, and the study could not fail.
+The budget follows that run, so that it is too small on any machine.
 """
 _CLUSTER = "h100-roce-98k"
 _ENTRY_POINTS = {"--program": "mine:main", "--allgather": "mine:main", "--formation": "mine:Mine"}
@@ -171,9 +168,7 @@ _SEARCHES_OF_BASES = (
     "comprehension over earlier ranks",
     "table",
 )
-"""Few bases have a search that takes all ranks equally long. With a budget as small as this
-study's, emucoll tends to give up on such a run before it has begun to skip.
-"""
+"""Few bases have a search that takes all ranks equally long, and that they can share."""
 
 
 class _Route(NamedTuple):
@@ -436,7 +431,7 @@ def _main_function(design: Design, call: str) -> str:
     elif design.feeds == "both":
         uses.insert(0, _SOUND_ASSERTION)
     elif design.feeds == "a log line":
-        # The search is then rightly skipped, but the quick code after it can still be broken.
+        # The search then decides nothing, but the quick code after it can still be broken.
         uses[:0] = [_fill(_LOG_LINE, count=count), "moves = int(id_of(rank) != rank)"]
         count, for_each_clash = "moves", "if moves:"
 
@@ -642,12 +637,12 @@ def measure(seed: str, folder: Path) -> dict[str, bool]:
     (folder / "check.json").write_text(json.dumps(result, indent=2))
     verdict = result["verdict"]
     assert verdict is not None, f"the check has no verdict: {result['error']}"
-    has_skipped = bool(result["target_run"] and result["target_run"]["skipped"])
+    has_shared = bool(result["target_run"] and result["target_run"]["shared"])
     if not made.is_broken:
         return {
             "harmless fails": verdict == "fail",
             "harmless passes": verdict == "pass",
-            "ranks skipped": has_skipped,
+            "ranks shared": has_shared,
         }
 
     is_false_pass = verdict == "pass"
@@ -658,7 +653,7 @@ def measure(seed: str, folder: Path) -> dict[str, bool]:
     return {
         "false pass": is_false_pass,
         "broken fails": verdict == "fail",
-        "ranks skipped": has_skipped,
+        "ranks shared": has_shared,
     }
 
 

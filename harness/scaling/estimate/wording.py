@@ -1,6 +1,7 @@
 """Puts an estimate into words: how its runs have ended, and why the target was not run."""
 
 import linecache
+import math
 from collections import defaultdict
 from collections.abc import Sequence
 
@@ -11,7 +12,7 @@ from emucoll.errors import RAISE_MEMORY_LIMIT
 from emucoll.guard import MAX_CPU_S
 from emucoll.harness.formatting import format_duration, format_size, join_words, pluralize
 from emucoll.harness.scaling.estimate.conclude import Estimate
-from emucoll.harness.scaling.estimate.ladder import Ladder
+from emucoll.harness.scaling.estimate.ladder import ERROR_FACTOR, Ladder
 from emucoll.harness.scaling.estimate.needs import Need
 from emucoll.harness.scaling.estimate.recording.users_lines import Line, location_of
 from emucoll.harness.scaling.estimate.schema import SizeRun
@@ -122,6 +123,10 @@ def _describe_target(ladder: Ladder, was_interrupted: bool) -> SizeRun:
             f"That would take about {format_duration(need.cpu_s)} of CPU time{where}, and --budget "
             f"is {question.budget_s:g}s."
         )
+        if ERROR_FACTOR * need.cpu_s < MAX_CPU_S:
+            reason += f" --budget {math.ceil(ERROR_FACTOR * need.cpu_s / 60)}min should do."
+        if finished := ladder.finished():
+            reason += f" With --max-np {finished[-1].n}, a check judges the size that has finished."
         remedy = _remedy_for_time(need)
     return SizeRun(n=question.target, outcome="not-tried", reason=reason, remedy=remedy)
 

@@ -268,7 +268,7 @@ def test_a_rank_that_changes_a_result_affects_no_other(name: str, tmp_path: Path
         "rows = np.zeros((n, 2)); rows[1].fill(rank); WAIT; await comm.send(rows[1, 0])",
         "x = np.zeros(n); np.add(x, rank, out=x); WAIT; await comm.send(x[0])",
         "d = collections.defaultdict(list, a=[1]); d[rank]; WAIT; await comm.send(len(d))",
-        "t = [[0]]\nfor _ in 1, 2:\n for _ in [0]: r = t[0]; r.append(1); t = [[5]]\n WAIT\nreturn r",
+        "t = [[0]]\nfor _ in 1, 2:\n for _ in [0]: r = t[0]; r += 1,; t = [[5]]\n WAIT\nreturn r",
         "x = 0.0 if rank % 2 else -0.0; await comm.send([x for _ in range(n)])",
         "x = (1, 1.0, True)[rank % 3]; await comm.send([x for _ in range(n)])",
     ],

@@ -27,8 +27,8 @@ Progress: TypeAlias = Callable[[str, float], None]
 """A function that is called with the name of the current run and the share of the check that is
 done.
 """
-_UNFORESEEN_SHARE = 0.1
-"""The share of the remaining progress that a repeat or another unforeseen run gets."""
+_SMALL_JOB_SHARE, _REPEAT_SHARE, _PROFILE_SHARE = 0.004, 0.1, 0.5
+"""The shares of the remaining progress that unforeseen runs get. There are dozens of small jobs."""
 
 
 class Collector:
@@ -88,11 +88,10 @@ class Collector:
         self, request: Request, jobs: Sequence[tuple[Side, Command]]
     ) -> Sequence[RunResult | ProfileResult]:
         first, label, start = request.commands[0], request.label, self._done
-        end = (
-            request.progress
-            if request.progress > start
-            else start + _UNFORESEEN_SHARE * (0.99 - start)
-        )
+        share = _PROFILE_SHARE
+        if isinstance(first, Run):
+            share = _SMALL_JOB_SHARE if first.is_simulated else _REPEAT_SHARE
+        end = request.progress if request.progress > start else start + share * (0.99 - start)
         if isinstance(first, Run):
             label += f" with {first.spec.nranks:,} ranks"
 
