@@ -34,13 +34,17 @@ _TRIES = 64
 _MAX_REFUSALS = 8
 _MAX_WASTED_S, _MAX_WASTED_SHARE = 0.2, 0.01
 """What the keys of a site may cost beyond what they save, and as a share of its evaluations."""
-_MEASUREMENTS, _MIN_MEASURED_S, _ENOUGH_MEASURED_S = 5, 0.1, 3.0
+_MEASUREMENTS, _MAX_MEASUREMENTS, _MIN_MEASURED_S, _ENOUGH_MEASURED_S = 5, 25, 0.1, 3.0
 """A result is timed so often, and until its site has samples for a profile, unless it is slow."""
 _MAX_FIRST_PARTS = 1000
 """The size of a key for a site that may well be quick."""
 _MAX_BYTES, _MAX_SHARE_OF_MEMORY = 2**29, 1 / 8
+_OBJECTS_PER_S, _BYTES_PER_OBJECT = 50_000, 100
+"""A first result is kept if it is so small for its time that this costs a few percent."""
+_LARGE_BYTES = 2**16
+"""From this size, a result is worth sharing however quickly it is made."""
 _ENTRY_BYTES, _CONSTANT_BYTES = 1000, 200
-_UNBOUND = object()
+_NO_INPUTS, _UNBOUND = Inputs({}, 0), object()
 _DOUBTS = NotShareable, AttributeError, LookupError, RecursionError, TypeError, ValueError
 """An object that cannot be inspected must not fail its rank."""
 
@@ -92,7 +96,7 @@ class _Evaluation:
     """One that is under way. Without a key, it only shows whether its site is slow."""
 
     key: _Key | None = None
-    inputs: Inputs | None = None
+    inputs: Inputs = field(default_factory=lambda: _NO_INPUTS)
     earlier_outputs: list[object] = field(default_factory=list)
     began_s: float = 0.0
 
@@ -106,6 +110,7 @@ class _Record:
         self.total_s = 0.0
         """The time that all its evaluations would take, including the shared ones."""
         self.longest_s = self.measured_s = self.saved_s = self.wasted_s = 0.0
+        self.saves_memory = False
         self.running: dict[int, _Evaluation] = {}
         """By the id of their frame. One that has raised an error stays here."""
         self.proven: dict[Hashable, bool] = {}
@@ -181,7 +186,7 @@ class Sharing:
             for value in vars(sys.modules[name]).values():
                 if type(value) in COLLECTIONS and len(value) > LARGE:
                     with suppress(NotShareable):
-                        Description([value], Inputs({}, 0), {})
+                        Description([value], _NO_INPUTS, {}, math.inf)
                         self._constants[id(value)] = Constant(value, object(), set())
 
     # -- what the sites call
@@ -268,61 +273,67 @@ class Sharing:
         seconds, shared = ended_s + self._spared_s - evaluation.began_s, None
         record.count, record.total_s = record.count + 1, record.total_s + seconds
         record.longest_s = max(record.longest_s, seconds)
-        if evaluation.inputs is not None and (
-            seconds >= self._slow_s or evaluation.key in self._entries
-        ):
+        key = evaluation.key
+        if key is not None and (seconds >= self._slow_s or key in self._entries):
             try:
-                entry = self._entry_for(record, evaluation, frame, results)
-                entry.times_s.append(seconds)
-                entry.seconds, shared = median_low(entry.times_s), entry.results
-                record.measured_s += seconds
+                entry = self._note_evaluation(record, evaluation, key, seconds)
+                if entry.results is None and (max_objects := _worth_describing(record, entry)):
+                    if results is None:
+                        results = _new_outputs(record.site, frame, evaluation.earlier_outputs)
+                    self._keep_results(record, entry, evaluation.inputs, results, max_objects)
+                shared = entry.results
+            except OverflowError:
+                pass
             except _DOUBTS as reason:
                 self._refuse(record, reason)
         self._end_own_work(record, ended_s)
         return shared
 
-    def _entry_for(
+    def _note_evaluation(
+        self, record: _Record, evaluation: _Evaluation, key: _Key, seconds: float
+    ) -> _Entry:
+        entry = self._entries.setdefault(key, _Entry(key))
+        if not entry.times_s:
+            self._grow(entry, _ENTRY_BYTES + evaluation.inputs.size_bytes)
+        entry.times_s.append(seconds)
+        entry.seconds = median_low(entry.times_s[-_MAX_MEASUREMENTS:])
+        record.measured_s += seconds
+        return entry
+
+    def _keep_results(
         self,
         record: _Record,
-        evaluation: _Evaluation,
-        frame: FrameType,
-        results: list[object] | None,
-    ) -> _Entry:
-        """Describing a result takes as long as making it, so that is done only for a key that has
-        come before, or at a site where keys do.
-        """
-        inputs, key = evaluation.inputs, evaluation.key
-        assert inputs is not None and key is not None
-        is_known = key in self._entries
-        entry = self._entries.setdefault(key, _Entry(key))
-        if not is_known:
-            self._grow(entry, _ENTRY_BYTES + inputs.size_bytes)
-        if entry.results is not None or not (is_known or record.saved_s or not record.measured_s):
-            return entry
+        entry: _Entry,
+        inputs: Inputs,
+        results: list[object],
+        max_objects: float,
+    ) -> None:
+        """Raises NotShareable, and OverflowError if the results are larger than is worth it."""
         if not inputs.are_unchanged():
             raise NotShareable("it changes an object of the rank's own")
-        if results is None:
-            results = _new_outputs(record.site, frame, evaluation.earlier_outputs)
-        description = Description(results, inputs, self._constants)
-        entry.is_portable = not description.classes
-        if any(description.shapes):
-            if (signature := tuple(description.signature)) not in record.proven:
-                program = self._program_of(record.site.source)
-                sees_classes = prove_unchanged(program, record.site, description.shapes)
-                are_closed = all(is_closed(cls, program) for cls in description.classes)
-                record.proven[signature] = are_closed and not sees_classes
-            entry.is_portable = record.proven[signature]
-        entry.results, entry.classes, entry.result_bytes = (
-            results,
-            description.classes,
-            description.size_bytes,
-        )
+        description = Description(results, inputs, self._constants, max_objects)
+        if description.size_bytes > _BYTES_PER_OBJECT * max_objects:
+            raise OverflowError
+        entry.is_portable = self._prove_unchanged(record, description)
+        entry.results, entry.classes = results, description.classes
+        entry.result_bytes = description.size_bytes
+        record.saves_memory |= len(entry.times_s) > 1 and entry.result_bytes > _LARGE_BYTES
         for part in description.large_parts:
             if id(part) not in self._constants:
                 self._constants[id(part)] = Constant(part, object(), entry.classes)
                 entry.constants.append(id(part))
         self._grow(entry, entry.result_bytes + _CONSTANT_BYTES * len(entry.constants))
-        return entry
+
+    def _prove_unchanged(self, record: _Record, description: Description) -> bool:
+        """Return whether the results are portable. Raises NotShareable."""
+        if not any(description.shapes):
+            return not description.classes
+        if (signature := tuple(description.signature)) not in record.proven:
+            program = self._program_of(record.site.source)
+            sees_classes = prove_unchanged(program, record.site, description.shapes)
+            are_closed = all(is_closed(cls, program) for cls in description.classes)
+            record.proven[signature] = are_closed and not sees_classes
+        return record.proven[signature]
 
     def _grow(self, entry: _Entry, size_bytes: int) -> None:
         """Count memory for an entry, and drop those that were used least recently."""
@@ -370,7 +381,8 @@ class Sharing:
         is_quick = record.count >= _TRIES and record.total_s < record.count * self._slow_s
         allowed_s = _MAX_WASTED_S + _MAX_WASTED_SHARE * record.total_s + record.saved_s
         is_wasteful = record.count >= _MAX_REFUSALS and record.wasted_s > allowed_s
-        if is_quick or is_wasteful or max(record.refusals, len(record.running)) > _MAX_REFUSALS:
+        is_refused = max(record.refusals, len(record.running)) > _MAX_REFUSALS
+        if is_refused or ((is_quick or is_wasteful) and not record.saves_memory):
             setattr(builtins, rewriting.switch_of(record.number), False)
             record.running.clear()
         now_s = thread_time()
@@ -378,6 +390,15 @@ class Sharing:
         self._spared_s -= now_s - began_s
         self.on_time(began_s - now_s)
         return now_s + self._spared_s
+
+
+def _worth_describing(record: _Record, entry: _Entry) -> float:
+    """Return how many objects of a result are worth looking at. That takes as long as making them,
+    and perhaps no other rank needs them.
+    """
+    if len(entry.times_s) > 1 or record.saved_s:
+        return math.inf
+    return _OBJECTS_PER_S * entry.seconds if record.count == 1 else 0
 
 
 def _namespace_of(frame: FrameType) -> Mapping[str, Any]:

@@ -50,10 +50,16 @@ class Description:
     """What some results consist of."""
 
     def __init__(
-        self, results: Sequence[object], inputs: Inputs, known: Mapping[int, object]
+        self,
+        results: Sequence[object],
+        inputs: Inputs,
+        known: Mapping[int, object],
+        max_objects: float,
     ) -> None:
-        """`known` has the ids of objects that were shared before. Raises NotShareable."""
-        self._inputs, self._known = inputs, known
+        """`known` has the ids of objects that were shared before. Raises NotShareable, and
+        OverflowError for more than `max_objects`.
+        """
+        self._inputs, self._known, self._objects_left = inputs, known, max_objects
         self.size_bytes = 0
         self.large_parts: list[object] = []
         self.classes: set[type] = set()
@@ -65,6 +71,9 @@ class Description:
         self.shapes = [self._shapes([result], is_new=True) for result in results]
 
     def _shapes(self, objects: list[Any], is_new: bool) -> set[Shape]:
+        self._objects_left -= len(objects)
+        if self._objects_left < 0:
+            raise OverflowError
         distinct = dict(zip(map(id, objects), objects, strict=True))
         if not distinct.keys().isdisjoint(self._inputs.mutables):
             raise NotShareable("the result holds an object of the rank's own")

@@ -84,8 +84,8 @@ class Formation(TcpStoreRing):
 async def allgather(comm):
     slowly()
 
-def table_of(n):
-    return b"x".ljust(1000 * n)  # table_of
+def table_of(rank, n):
+    return rank.to_bytes(4).ljust(1000 * n)  # table_of
 
 async def gather(comm, table):
     parent = (comm.rank - 1) // 4
@@ -98,7 +98,7 @@ async def gather(comm, table):
         await comm.send(child, comm.have)
 
 async def own_tables(comm):
-    await gather(comm, table_of(comm.nranks))
+    await gather(comm, table_of(comm.rank, comm.nranks))
 
 async def no_table(comm):
     await gather(comm, None)

@@ -10,17 +10,17 @@ OWN = """\
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.formation.store_client import StoreClient
 
-def choose_peers(nranks):
-    sum(range(nranks * 200))
+def choose_peers(rank, nranks):
+    sum(range(rank, nranks * 200))
 
 class SlowLater(TcpStoreRing):
     async def form(self, rank, job):
         (await StoreClient.open(rank, job)).close()
-        choose_peers(job.nranks)
+        choose_peers(rank.rank, job.nranks)
         return await super().form(rank, job)
 
 async def slow(comm):
-    choose_peers(comm.nranks)
+    choose_peers(comm.rank, comm.nranks)
     others = range(1, comm.nranks)
     if comm.rank:
         return await comm.sendrecv(0, comm.have)
@@ -40,7 +40,7 @@ def lean(store, rank, n):
 def heavy(store, rank, n):
     store.set(f"address/{rank}", "host")
     store.get(f"address/{(rank + 1) % n}")
-    sum(range(n * n * 8))
+    sum(range(rank, n * n * 8))
 
 def endless(store, rank, n):
     while n > 100:

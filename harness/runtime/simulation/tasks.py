@@ -50,7 +50,7 @@ class Times(NamedTuple):
     """Why the job did not run to its end, in sentences."""
     computing_s: float = 0.0
     """The part of `total_s` in which the job waits for the user's own computation."""
-    shared: Sequence[str] = ()
+    shared: tuple[str, ...] = ()
     """The places whose result was computed once for many ranks."""
     counts: Mapping[str, int] = {}
     """What all ranks together do in each part, such as `allgather.bytes` or `program.requests`.

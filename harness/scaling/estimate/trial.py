@@ -178,9 +178,9 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         return computed is not None and on_path_s > 2 * computed.seconds
 
     def computes_at(self, stack: Stack) -> bool:
-        """Return whether a rank has computed for a notable time at the end of a stack."""
+        """Return whether the ranks have computed for a notable time at the end of a stack."""
         here = (busiest for busiest in self.busiest_ranks if busiest.stack[-1:] == stack[-1:])
-        return any(busiest.seconds > NOTABLE_S for busiest in here)
+        return any(busiest.seconds > NOTABLE_S or busiest.executed_s > CLEAR_S for busiest in here)
 
     def computation_at(self, line: Line) -> BusiestRank | None:
         """Return what the ranks have computed at a line, if it has samples."""

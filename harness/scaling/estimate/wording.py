@@ -182,7 +182,9 @@ def explain_unfinished(estimate: Estimate) -> str | None:
     ladder = estimate.ladder
     if ladder.has_finished_target:
         return None
-    sentences = [describe_unfinished(describe_target(ladder))]
+    sentences = [describe_unfinished(target := describe_target(ladder))]
+    if target.remedy == RAISE_MEMORY_LIMIT:
+        sentences.append(f"Use fewer ranks. {RAISE_MEMORY_LIMIT}")
     for run in ladder.stopped[:1]:
         if run is not ladder.at_target:
             sentences.append(describe_unfinished(describe_run(run, not ladder.is_surprise(run))))

@@ -37,8 +37,8 @@ def forget_globals(original: Callable[..., None]) -> Callable[..., None]:
 
 
 def forget_own_objects(original: Callable[..., None]) -> Callable[..., None]:
-    return lambda self, results, inputs, known: original(
-        self, results, _without_mutables(inputs), known
+    return lambda self, results, inputs, *more: original(
+        self, results, _without_mutables(inputs), *more
     )
 
 

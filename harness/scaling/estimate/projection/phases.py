@@ -56,7 +56,7 @@ def times_of(estimate: Estimate) -> Times:
     largest = ladder.finished()[-1]
     if ladder.has_finished_target:
         return times_of_run(largest)._replace(
-            computing_s=estimate.computing_s(), shared=largest.shared
+            computing_s=estimate.computing_s(), shared=tuple(largest.shared)
         )
     return _extrapolated(estimate, times_of_run(largest))
 
