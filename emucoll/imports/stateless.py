@@ -13,6 +13,7 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
+from itertools import pairwise
 from types import ModuleType
 from typing import Any
 
@@ -40,6 +41,7 @@ _READING_FUNCTIONS = {
     *("sorted", "sum", "tuple", "zip"),
 }
 _READING_METHODS = {"copy", "count", "index", "items", "keys", "tolist", "values"}
+_PLAIN_DECORATORS = {"dataclass", "property", "setter", "staticmethod"}
 _NEVER_TRUE = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 _Definition = _Function | ast.ClassDef
@@ -57,8 +59,12 @@ def find_state(files: Mapping[str, str]) -> str | None:
         objects = Objects(files, set().union(*names))
         for source in sources:
             source.add_globals(objects)
+        defined = {definition.name for source in sources for definition in source.definitions}
+        defined = defined.union(*(name.split(".") for name in files), *(s.aliases for s in sources))
+        # The only objects of an import whose attributes could be assigned are these definitions.
+        may_alias = bool(objects.enum_classes) or any(s.hands_on(defined) for s in sources)
         for source in sources:
-            source.check_functions(objects)
+            source.check_functions(objects, may_alias)
         _check_import(sources, objects)
     except MayHaveState as doubt:
         return str(doubt)
@@ -146,19 +152,53 @@ class _Source:
                 except Exception:  # also a list that holds itself, or an error of the user's object
                     raise MayHaveState(f"{self._name}.{name}") from None
 
-    def check_functions(self, objects: Objects) -> None:
-        """Check that nothing changes the objects once the import is over."""
+    def hands_on(self, defined: set[str]) -> bool:
+        """Return whether one of these modules, classes and functions may get into a variable."""
+        for node, user in self._parents.items():
+            if isinstance(node, _Definition):
+                decorators = (getattr(each, "func", each) for each in node.decorator_list)
+                if not _PLAIN_DECORATORS.issuperset(
+                    "".join(_identifiers(each)) for each in decorators
+                ):
+                    return True
+            if isinstance(node, ast.Lambda) and not self._may_run_later(node):
+                return True
+            if not isinstance(node, ast.Name | ast.Attribute):
+                continue
+            [name] = _identifiers(node)
+            is_called = isinstance(user, ast.Call) and user.func is node
+            is_read = isinstance(user, ast.Attribute) and isinstance(user.ctx, ast.Load)
+            if name == "type" or (name.startswith("__") and name not in ("__init__", "__name__")):
+                return True
+            is_made = name in self.written_names and callable(self._globals.get(name))
+            if (name in defined or is_made) and not (
+                is_called or is_read or self._is_declaration(node)
+            ):
+                return True
+        return False
+
+    def _is_declaration(self, node: ast.AST) -> bool:
+        """Return whether a name is a base class, or a part of an annotation."""
+        for inner, outer in pairwise((node, *self._around(node))):
+            if inner in (getattr(outer, "annotation", None), getattr(outer, "returns", None)):
+                return True
+        return node in getattr(self._parents[node], "bases", ())
+
+    def check_functions(self, objects: Objects, may_alias: bool) -> None:
+        """Check that nothing changes the objects once the import is over. Without `may_alias`, no
+        variable can hold one of the user's modules, classes or functions.
+        """
         for node in self._parents:
             names = _identifiers(node)
             if not _REFLECTION.isdisjoint(names) or (objects.tables and "getattr" in names):
                 raise self._doubt(node)
-            if self._may_change(node, objects) and self._may_run_later(node):
+            if self._may_change(node, objects, may_alias) and self._may_run_later(node):
                 raise self._doubt(node)
 
     def _may_run_later(self, node: ast.AST) -> bool:
         return any(isinstance(outer, _Function | ast.Lambda) for outer in self._around(node))
 
-    def _may_change(self, node: ast.AST, objects: Objects) -> bool:
+    def _may_change(self, node: ast.AST, objects: Objects, may_alias: bool) -> bool:
         match node:
             case ast.Global():
                 return True
@@ -169,8 +209,16 @@ class _Source:
             case ast.Name(id=name) | ast.Attribute(attr=name) if name in objects.tables:
                 return not self._is_only_read(node, objects.tables[name])
             case ast.Attribute(value=owner, ctx=ast.Store() | ast.Del()):
+                if not may_alias and not self._is_global(owner):
+                    return False
                 return not (isinstance(owner, ast.Name) and self._is_new_instance(owner, objects))
         return False
+
+    def _is_global(self, node: ast.AST) -> bool:
+        """Return whether an expression begins with a global, such as a logger or a library."""
+        while isinstance(node, ast.Attribute | ast.Subscript | ast.Call):
+            node = node.func if isinstance(node, ast.Call) else node.value
+        return not isinstance(node, ast.Name) or node.id in self._globals
 
     def _is_only_read(self, table: ast.AST, depth: int) -> bool:
         """Return whether the code around a table neither changes it nor lets a part of it escape

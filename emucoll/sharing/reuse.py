@@ -31,13 +31,13 @@ SLOW_S = 1e-4
 """The time from which a site is worth sharing. Finding a result takes about a third of it."""
 _TRIES = 64
 """A site is switched off if it is quick for so many evaluations."""
-_MAX_REFUSALS = 8
+_MAX_REFUSALS, _PAYING_TRIES = 8, 4096
 _MAX_WASTED_S, _MAX_WASTED_SHARE = 0.2, 0.01
 """What the keys of a site may cost beyond what they save, and as a share of its evaluations."""
 _MEASUREMENTS, _MAX_MEASUREMENTS, _MIN_MEASURED_S, _ENOUGH_MEASURED_S = 5, 25, 0.1, 3.0
 """A result is timed so often, and until its site has samples for a profile, unless it is slow."""
-_MAX_FIRST_PARTS = 1000
-"""The size of a key for a site that may well be quick."""
+_MIN_PARTS, _PARTS_PER_S = 1000, 2e6
+"""The size of a key that is worth making, by the time of the site."""
 _MAX_BYTES, _MAX_SHARE_OF_MEMORY = 2**29, 1 / 8
 _OBJECTS_PER_S, _BYTES_PER_OBJECT = 50_000, 100
 """A first result is kept if it is so small for its time that this costs a few percent."""
@@ -140,6 +140,7 @@ class Sharing:
         self._size_bytes = 0
         self._spared_s = 0.0
         self._found: Any = None
+        self._replaced: object = None
         self._is_running = False
 
     @classmethod
@@ -228,7 +229,7 @@ class Sharing:
 
     def _begin_with_key(self, record: _Record, frame: FrameType) -> _Evaluation | None:
         site, namespace = record.site, _namespace_of(frame)
-        inputs = Inputs(self._constants, math.inf if record.count else _MAX_FIRST_PARTS)
+        inputs = Inputs(self._constants, _MIN_PARTS + _PARTS_PER_S * record.longest_s)
         try:
             inputs.read(reads_of_site(site), namespace)
             if site.received is not None:
@@ -286,6 +287,9 @@ class Sharing:
                 pass
             except _DOUBTS as reason:
                 self._refuse(record, reason)
+        # Freeing a large object takes time, which must not count as the rank's.
+        self._replaced = results if shared is not results and shared is not None else None
+        del evaluation
         self._end_own_work(record, ended_s)
         return shared
 
@@ -380,7 +384,9 @@ class Sharing:
         """
         is_quick = record.count >= _TRIES and record.total_s < record.count * self._slow_s
         allowed_s = _MAX_WASTED_S + _MAX_WASTED_SHARE * record.total_s + record.saved_s
-        is_wasteful = record.count >= _MAX_REFUSALS and record.wasted_s > allowed_s
+        # A result that has begun to be reused has yet to pay for its description.
+        patience = _PAYING_TRIES if record.saved_s else _MAX_REFUSALS
+        is_wasteful = record.count >= patience and record.wasted_s > allowed_s
         is_refused = max(record.refusals, len(record.running)) > _MAX_REFUSALS
         if is_refused or ((is_quick or is_wasteful) and not record.saves_memory):
             setattr(builtins, rewriting.switch_of(record.number), False)

@@ -48,6 +48,11 @@ def test_profiles_name_the_same_lines_under(version: str, tests: str, tmp_path: 
     assert_tests_pass(version, tests, "not full", tmp_path)
 
 
+@pytest.mark.parametrize("version", [*PYTHONS, "3.12", "3.15"])
+def test_ranks_share_the_same_results_under(version: str, tmp_path: Path) -> None:
+    assert_tests_pass(version, "tests/unit/sharing", "not full", tmp_path)
+
+
 def assert_tests_pass(version: str, tests: str, markers: str, tmp_path: Path) -> None:
     if version == sysconfig.get_python_version():
         pytest.skip(f"the tests themselves run under Python {version}")

@@ -21,8 +21,6 @@ _MAX_POWER = 3.0
 _CLEAR_PROCESS_S, _CLEAR_BYTES = 0.5, 30e6
 """What a new process must need for its growth to show. It loads some code whatever its size."""
 _FITTED_RUNS = 4
-_MOSTLY_SHARED = 20
-"""Work that each host does once saves less than this factor, and grows with the number of hosts."""
 
 
 class Need(NamedTuple):
@@ -40,8 +38,11 @@ class Need(NamedTuple):
 def predict(runs: Sequence[Trial], n: int) -> Need:
     """Return what `n` ranks will need. `runs` have finished, and are in ascending order."""
     # An import that the ranks share is a part of the start of a run's process.
-    lines = [each.stack[-1] for each in runs[-1].busiest_ranks if not each.is_shared_import]
+    own = (each for each in runs[-1].busiest_ranks if not (each.is_shared_import or each.is_shared))
+    lines = [each.stack[-1] for each in own]
     executed_s = {line: _all_ranks_s(runs, line, n) for line in lines}
+    if shared := [each for each in runs[-1].busiest_ranks if each.is_shared]:
+        executed_s[max(shared, key=lambda each: each.reused_s).stack[-1]] = _shared_s(runs, n)
     simulating_s = _simulating_s(runs, n)
     cpu_s = simulating_s + sum(executed_s.values())
     grown_bytes = [(run.n, float(run.grown_bytes)) for run in runs]
@@ -66,11 +67,18 @@ def _simulating_s(runs: Sequence[Trial], n: int) -> float:
     return max(factor * last_s, predict_cost(times_s, n, clear_s))
 
 
+def _shared_s(runs: Sequence[Trial], n: int) -> float:
+    """Return the time for the results that ranks share. A slow one is computed once or twice."""
+    rank_s = [
+        (run.n, sum(each.all_ranks_s / each.ranks for each in run.busiest_ranks if each.reused_s))
+        for run in runs[-2:]
+    ]
+    if len(rank_s) < 2 or not rank_s[0][1]:
+        return 2 * rank_s[-1][1] * n / runs[-1].n
+    return 2 * predict_cost(rank_s, n)
+
+
 def _all_ranks_s(runs: Sequence[Trial], line: Line, n: int) -> float:
-    computed = runs[-1].computation_at(line)
-    if computed is not None and computed.reused_s > _MOSTLY_SHARED * computed.executed_s:
-        # A result is computed a few times while that is quick, and otherwise once.
-        return max(computed.executed_s, 2 * predict_rank_s(runs, line, n))
     return _sum_s(runs[-1], line) * float((n / runs[-1].n) ** _power(runs, line))
 
 

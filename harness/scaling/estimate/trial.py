@@ -25,6 +25,7 @@ CLEAR_S = 0.1
 """A rank's time at a line from which on it has enough samples, namely 25."""
 NOTABLE_S = 0.02
 """More than the few samples that any line may get by chance."""
+_MOSTLY_SHARED = 10
 
 
 class Timing(NamedTuple):
@@ -75,6 +76,17 @@ class BusiestRank(NamedTuple):
     def executed_s(self) -> float:
         """The CPU time that the line has taken on this machine."""
         return max(0.0, self.all_ranks_s - self.reused_s)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether nearly all ranks have reused a result, and not only the others of one host."""
+        return self.reused_s > _MOSTLY_SHARED * self.executed_s
+
+    def with_reuse(self, reused_s: float) -> "BusiestRank":
+        """Return this with its reused time. That is steady, unlike the samples of a single rank."""
+        new = self._replace(reused_s=reused_s)
+        is_noise = new.is_shared and self.seconds < CLEAR_S
+        return new._replace(seconds=self.all_ranks_s / self.ranks) if is_noise else new
 
 
 class MemoryOfRank(NamedTuple):

@@ -125,8 +125,6 @@ def _describe_target(ladder: Ladder, was_interrupted: bool) -> SizeRun:
         )
         if ERROR_FACTOR * need.cpu_s < MAX_CPU_S:
             reason += f" --budget {math.ceil(ERROR_FACTOR * need.cpu_s / 60)}min should do."
-        if finished := ladder.finished():
-            reason += f" With --max-np {finished[-1].n}, a check judges the size that has finished."
         remedy = _remedy_for_time(need)
     return SizeRun(n=question.target, outcome="not-tried", reason=reason, remedy=remedy)
 

@@ -126,7 +126,7 @@ def _describe_quickest_allgather(comparison: Comparison) -> str | None:
         f" At {pluralize(first.nranks, 'rank')}, {specs[0].allgather} adds "
         f"{format_duration(first_s)}, and {specs[1].allgather} {format_duration(second_s)} ({how})."
     )
-    if first.quicker_share is not None:
+    if first.quicker_share:
         text += f" The first is quicker on {first.quicker_share:.0%} of the cluster's samples."
     share = (second_s - first_s) / (first.seconds or math.inf)
     change = f"{share:.0%}" if share >= NOTABLE_SHARE else f"less than {NOTABLE_SHARE:.0%}"

@@ -28,6 +28,8 @@ STATELESS = {
     "dataclass": "from dataclasses import dataclass, field\n@dataclass\nclass A:\n    a: int = 1\n"
     "    b: list = field(default_factory=list)\n@dataclass(frozen=True)\nclass B:\n    b: int\n"
     "DEFAULT = B(3)",
+    "instances in a list": CLASS + "def f() -> list[Node]:\n    nodes = [Node()]\n"
+    "    nodes[0].count = 1\n    for node in nodes:\n        node.count += 1",
     "named tuple": "from typing import NamedTuple\nclass A(NamedTuple):\n    a: int = 1\nB = A()",
     "enumeration": "import enum\nclass Role(enum.Enum):\n    A = enum.auto()\n    B = 5",
     "local closure": "def f():\n    n = 0\n    def g():\n        nonlocal n\n        n += 1",
@@ -55,7 +57,10 @@ STATEFUL = KINDS | {
     "cls": CLASS + "    @classmethod\n    def f(cls):\n        cls.count += 1",
     "type of self": CLASS + "    def f(self):\n        type(self).count += 1",
     "alias of a class": CLASS + "def f():\n    kind = type(Node())\n    kind.count = 1",
-    "class as an argument": CLASS + "def f(node):\n    node.count = 1",
+    "class as an argument": CLASS + "def f(node):\n    node.count = 1\ndef g():\n    f(Node)",
+    "class of an instance": CLASS + "def f(node):\n    kind = node.__class__\n    kind.count = 1",
+    "attribute of a lambda": "T = (lambda: 0,)\ndef f():\n    g = T[0]\n    g.count = 1",
+    "decorated": "def d(c):\n    def f():\n        c.count = 1\n    return f\n@d\nclass A: pass",
     "setattr": CLASS + "def f():\n    setattr(Node, 'count', 1)",
     "globals": "def f():\n    globals()['A'] = 1",
     "cached method": "import functools\nclass A:\n    @functools.cache\n    def __call__(_): pass",

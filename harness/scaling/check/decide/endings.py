@@ -69,11 +69,11 @@ def is_change_to_blame(run: SizeRun, base: SizeRun, changed_lines: Collection[st
     # such as a millisecond in each rank, which emucoll has to spend for one rank after another.
     if run.outcome != "too-slow" or run.is_expected or not base.is_finished:
         return False
-    return (
-        (run.cpu_s or 0) > _MORE_WORK * (base.cpu_s or math.inf)
-        or (run.peak_rss_bytes or 0) > _MORE_WORK * (base.peak_rss_bytes or 0)
-        or (run.reached_s or 0) > _MORE_TIME * (base.reached_s or 0)
-    )
+    needs_more = (run.cpu_s or 0) > _MORE_WORK * (base.cpu_s or math.inf)
+    needs_more |= (run.peak_rss_bytes or 0) > _MORE_WORK * (base.peak_rss_bytes or 0)
+    # A harmless change may keep ranks from sharing a result, which costs only this machine more.
+    is_later = (run.reached_s or 0) > _MORE_TIME * (base.reached_s or 0)
+    return (needs_more and not base.shared) or is_later
 
 
 def _blamed_runs(base: ProfileResult, candidate: ProfileResult) -> Iterator[SizeRun]:

@@ -19,6 +19,8 @@ class Computed(NamedTuple):
     rank: int
     stack: Stack
     seconds: float
+    is_reused: bool = False
+    """Whether this is the steady time of a shared result, and not a sample."""
 
 
 class _Chain(NamedTuple):

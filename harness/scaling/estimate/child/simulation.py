@@ -136,7 +136,8 @@ class SampledSimulation:
         self._peak_bytes: Counter[int] = Counter()
         # A smaller run has to share what the target will, or it would not predict the target.
         slow_s = SLOW_S * max(_MIN_SLOW_SHARE, request.n / question.target)
-        self._sharing, self._shared_work = Sharing(slow_s, self._note_reuse), SharedWork()
+        self._sharing = Sharing(slow_s, self._note_reuse)
+        self._shared_work = SharedWork(is_target=request.n == question.target)
         self._reused_s: dict[Stack, float] = defaultdict(float)
         """The part of all ranks' computation that they have not executed."""
         self._holders: set[tuple[int | None, object]] = set()
@@ -245,7 +246,7 @@ class SampledSimulation:
             places = f"rank {run.running_rank()} computes at {location_of(busy[-1])}, {places}"
         return Status(events=run.loop.events, places=places)
 
-    def _note_sample(self, stack: Stack, seconds: float) -> None:
+    def _note_sample(self, stack: Stack, seconds: float, is_reused: bool = False) -> None:
         """Charge a sample of the user's own work to the rank that is running."""
         if not self._is_loaded:
             self._import_s[stack] += seconds
@@ -257,7 +258,9 @@ class SampledSimulation:
         self._shared_work.note(self._sharing.running_sites(), stack, seconds)
         if run is None:
             assert DryRun.current is not None
-            self._dry_run_charges.append(Computed(DryRun.current.operations, rank, stack, seconds))
+            self._dry_run_charges.append(
+                Computed(DryRun.current.operations, rank, stack, seconds, is_reused)
+            )
             return
         if not self._request.uncharged_lines.isdisjoint(
             (stack[-1], self._sampler.refined(stack)[-1])
@@ -276,7 +279,7 @@ class SampledSimulation:
         shares, rank = self._shared_work.divide(reuse), self._running_rank()
         for stack, seconds in shares:
             self._reused_s[stack] += seconds
-            self._note_sample(stack, seconds)
+            self._note_sample(stack, seconds, is_reused=True)
         # It is unknown when the rank would free the result, so a repeated one counts once.
         is_large = rank is not None and reuse.size_bytes > _MIN_ALLOCATED_BYTES
         if is_large and (rank, reuse.site) not in self._holders:
@@ -327,26 +330,31 @@ class SampledSimulation:
         """Return the computation of the dry run that the job has to wait for."""
         if self._script is None:
             return []
+        without, seconds_by_stack = self._request.without, self._computed_s
+        stacks = {s for s in seconds_by_stack if Site(self._refined(s)[-1], COMPUTE) != without}
         # A long chain would collect the single samples of thousands of ranks that compute briefly.
-        clear = {s for s, by_rank in self._computed_s.items() if max(by_rank.values()) > CLEAR_S}
-        clear |= self._reused_s.keys()
-        without = self._request.without
-        computations = [
-            computed
-            for computed in self._dry_run_charges
-            if computed.stack in clear
-            and Site(self._sampler.refined(computed.stack)[-1], COMPUTE) != without
+        clear = {stack for stack in stacks if max(seconds_by_stack[stack].values()) > CLEAR_S}
+        exact = (each for each in self._dry_run_charges if each.stack in stacks)
+        computations = [each for each in exact if each.is_reused or each.stack in clear]
+        steps = [
+            Step(each.rank, Call(each.stack, COMPUTE), "computation", each.seconds)
+            for each in longest_chain(self._script, computations)
         ]
-        return [
-            Step(rank, Call(stack, COMPUTE), "computation", seconds)
-            for _, rank, stack, seconds in longest_chain(self._script, computations)
-        ]
+        for stack in stacks - clear - self._reused_s.keys():
+            if (all_ranks_s := sum(seconds_by_stack[stack].values())) > CLEAR_S:
+                steps.append(
+                    Step(0, Call(stack, COMPUTE), "computation", all_ranks_s / self._request.n)
+                )
+        return steps
+
+    def _refined(self, stack: Stack) -> Stack:
+        return self._sampler.refined(self._shared_work.as_divided(stack))
 
     def end(self, ending: Ending, **fields: Any) -> NoReturn:
         """Report what the run has shown."""
         self._has_ended = True
         sys.settrace(None)
-        refined, run, cpu_s = self._sampler.refined, self._run, process_time()
+        refined, run, cpu_s = self._refined, self._run, process_time()
         trial = Trial(n=self._request.n, ending=ending)
         if run is not None:
             chain = self._allgather_computation() if ending == "finished" else []
@@ -360,7 +368,7 @@ class SampledSimulation:
         reused_s = Counter[Line]()
         for stack, seconds in self._reused_s.items():
             reused_s[refined(stack)[-1]] += seconds  # type: ignore[assignment]
-        busiest = [each._replace(reused_s=reused_s[each.stack[-1]]) for each in busiest]
+        busiest = [each.with_reuse(reused_s[each.stack[-1]]) for each in busiest]
         for each in find_busiest_ranks({s: {0: t} for s, t in self._import_s.items()}, refined, 1):
             busiest.append(each._replace(is_alone=False, is_shared_import=True))
         memory = None
