@@ -60,7 +60,8 @@ def find_state(files: Mapping[str, str]) -> str | None:
         for source in sources:
             source.add_globals(objects)
         defined = {definition.name for source in sources for definition in source.definitions}
-        defined = defined.union(*(name.split(".") for name in files), *(s.aliases for s in sources))
+        modules = {part for name in files for part in name.split(".")}
+        defined = defined.union(*(s.aliases | (s.imported & modules) for s in sources))
         # The only objects of an import whose attributes could be assigned are these definitions.
         may_alias = bool(objects.enum_classes) or any(s.hands_on(defined) for s in sources)
         for source in sources:
@@ -128,6 +129,8 @@ class _Source:
         self.definitions = [node for node in self._parents if isinstance(node, _Definition)]
         self.written_names = {definition.name for definition in self.definitions}
         self.aliases = {node.asname or "" for node in self._parents if isinstance(node, ast.alias)}
+        aliases = (node for node in self._parents if isinstance(node, ast.alias))
+        self.imported = {part for alias in aliases for part in _identifiers(alias)}
         self._from_libraries: set[str] = set()
         for node in self._parents:
             if isinstance(node, ast.Name | ast.Attribute) and not isinstance(node.ctx, ast.Load):

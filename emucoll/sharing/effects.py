@@ -11,7 +11,7 @@ import inspect
 import operator
 import re
 import sys
-from collections import ChainMap, Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -54,18 +54,33 @@ _LAYOUT_METHODS = {"Job.host", "Job.host_ranks", "Comm.wrap"}
 _GENERATING_MODULES = {"collections", "dataclasses", "functools", "reprlib", "typing"}
 _LIBRARY_CODE = {FunctionType, BuiltinFunctionType, type, np.ufunc, type(np.sum)}
 _PLAIN_LOOKUPS = object.__getattribute__, SimpleNamespace.__getattribute__
-_MISSING = object()
+MISSING = object()
 _uniform_tuples: dict[int, object] = {}
 """The latest ones by their id, since all ranks read the same `comm.hosts`."""
 
 
 class Constant(NamedTuple):
-    """A large object that nothing changes. A key has a token for it, and not its content."""
+    """Code or a large object that nothing changes. A key has only a token for it."""
 
     value: object
     token: object
     classes: set[type]
     """The user's classes whose instances it may hold."""
+    proof: "Inputs | None" = None
+    """For a function or a class, all that it can read."""
+
+
+class Namespace(NamedTuple):
+    """The variables that some code sees."""
+
+    local: Mapping[str, Any]
+    module: Mapping[str, Any]
+
+    def get(self, name: str) -> Any:
+        """Return a variable's value, or MISSING."""
+        if name in self.local:
+            return self.local[name]
+        return self.module[name] if name in self.module else getattr(builtins, name, MISSING)
 
 
 class _Bulk:
@@ -96,21 +111,26 @@ class Inputs:
         """The user's classes that have been followed."""
         self.mutables: dict[int, tuple[object, list[object]]] = {}
         """Each object that belongs to the rank and could be changed, with its parts, by its id."""
+        self.reads_packages = False
+        """Whether a variable of a module is among them that may be an installed package's."""
         self._seen: dict[Hashable, tuple[int, object]] = {}
         self._has_strings = self._iterates_over_set = False
 
-    def read(self, reads: Reads, namespace: Mapping[str, Any]) -> None:
+    def read(self, reads: Reads, namespace: Namespace) -> None:
         """Add what some code reads."""
-        self._has_strings |= reads.has_strings
-        self._iterates_over_set |= reads.iterates_over_set
         self.key.append(reads)
         for name, *attributes in reads.paths:
-            value = namespace.get(name, _MISSING)
+            value = namespace.get(name)
             for attribute in attributes:
                 if _is_data_or_code(value):
                     break
                 value = self._attribute(value, attribute)
             self.add(value)
+        self._note_strings(reads.has_strings, reads.iterates_over_set)
+
+    def _note_strings(self, has_strings: bool, iterates_over_set: bool) -> None:
+        self._has_strings |= has_strings
+        self._iterates_over_set |= iterates_over_set
         if self._has_strings and self._iterates_over_set:
             raise NotShareable("each process has its own order for a set of strings")
 
@@ -126,7 +146,7 @@ class Inputs:
     def add(self, value: Any) -> None:
         """Add a value with all that can be reached from it."""
         kind, key = type(value), self.key
-        if kind is int or kind is NoneType or value is _MISSING:
+        if kind is int or kind is NoneType or value is MISSING:
             key.append(value)
         elif kind is str or kind is bytes:
             self._has_strings, self.size_bytes = True, self.size_bytes + len(value)
@@ -140,6 +160,9 @@ class Inputs:
             key.append(constant.token)
             for each in constant.classes:
                 self.add(each)
+            if (proof := constant.proof) is not None:
+                self.classes |= proof.classes
+                self._note_strings(proof._has_strings, proof._iterates_over_set)
         elif id(value) in self._seen:
             key += "as before", self._seen[id(value)][0]
         else:
@@ -189,10 +212,10 @@ class Inputs:
             self.add(part)
         return None
 
-    def _add_function(self, function: Any, owner: object = _MISSING) -> None:
+    def _add_function(self, function: Any, owner: object = MISSING) -> None:
         """Of the object that a method is bound to, only what the method reads counts."""
         code, source = function.__code__, SOURCES[function.__code__.co_filename]
-        enclosing: dict[str, object] = dict.fromkeys(code.co_freevars, _MISSING)
+        enclosing: dict[str, object] = dict.fromkeys(code.co_freevars, MISSING)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # it is not assigned yet
                 enclosing[name] = cell.cell_contents
@@ -203,10 +226,10 @@ class Inputs:
         self.key.append(code)
         for definition in source.functions[code.co_firstlineno] or _refuse(function):
             name = None
-            if owner is not _MISSING:
+            if owner is not MISSING:
                 name = (parameters_of(definition) or _refuse(function))[0]
                 enclosing[name] = owner
-            namespace = ChainMap(enclosing, function.__globals__, vars(builtins))
+            namespace = Namespace(enclosing, function.__globals__)
             self.read(reads_of_function(source, definition, name), namespace)
         keywords = (function.__kwdefaults__ or {}).values()
         return self._add_all([*(function.__defaults__ or ()), *keywords])
@@ -223,6 +246,10 @@ class Inputs:
     def _attribute(self, owner: Any, name: str) -> object:
         """Return an attribute without running any code of the user's."""
         if type(owner) is ModuleType:
+            is_known = (
+                owner.__name__ in _COMPUTING_MODULES or vars(owner).get("__file__") in SOURCES
+            )
+            self.reads_packages |= not is_known
             return vars(owner).get(name) if name in vars(owner) else _refuse(name)
         member = _member_of(type(owner), name)
         if _member_of(type(owner), "__getattribute__") not in _PLAIN_LOOKUPS:
@@ -236,10 +263,10 @@ class Inputs:
         if type(member) in (staticmethod, classmethod) or _LAYOUT.fullmatch(qualified):
             return getattr(owner, name)
         if type(member) is MemberDescriptorType:
-            return getattr(owner, name, _MISSING)
+            return getattr(owner, name, MISSING)
         if type(member) in (FunctionType, property):
             return MethodType(function, owner)
-        return _refuse(name) if member is _MISSING or hasattr(member, "__get__") else member
+        return _refuse(name) if member is MISSING or hasattr(member, "__get__") else member
 
 
 def is_blocks(kind: type) -> bool:
@@ -295,7 +322,7 @@ def _is_data_or_code(value: object) -> bool:
     kind = type(value)
     is_data = kind in ATOMS or kind in COLLECTIONS or kind is bytearray or is_blocks(kind)
     is_array = issubclass(kind, np.ndarray | np.generic | np.dtype | tuple)
-    return is_data or is_array or callable(value) or value is _MISSING
+    return is_data or is_array or callable(value) or value is MISSING
 
 
 def _only_computes(code: Any) -> bool:
@@ -309,7 +336,7 @@ def _only_computes(code: Any) -> bool:
 
 
 def _member_of(cls: type, name: str) -> Any:
-    return next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), _MISSING)
+    return next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), MISSING)
 
 
 def _parts_of(value: Any) -> list[Any]:
@@ -336,11 +363,13 @@ def _written_members(cls: type) -> Iterator[object]:
     generated for a dataclass or a named tuple.
     """
     for name, member in vars(cls).items():
+        if name.startswith("__") and not (callable(member) or hasattr(member, "__get__")):
+            continue
         function = getattr(member, "__func__", member)
         if isinstance(member, property):
             yield from (name, member.fget, member.fset, member.fdel)
         elif isinstance(function, FunctionType):
-            inner = inspect.unwrap(function, stop=lambda each: type(each) is not FunctionType)
+            inner = getattr(function, "__wrapped__", function)
             is_generated = type(inner) is FunctionType and (
                 inner.__code__.co_filename.startswith("<")
                 or inner.__globals__.get("__name__") in _GENERATING_MODULES

@@ -3,8 +3,8 @@
 import builtins
 import math
 import sys
-from collections import ChainMap, OrderedDict, defaultdict
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from statistics import median_low
@@ -16,7 +16,16 @@ from emucoll.guard import Guard
 from emucoll.imports.copies import UsersModules, present_turn
 from emucoll.sharing import rewriting
 from emucoll.sharing.definitions import Program
-from emucoll.sharing.effects import COLLECTIONS, LARGE, Constant, Inputs
+from emucoll.sharing.effects import (
+    COLLECTIONS,
+    LARGE,
+    MISSING,
+    Constant,
+    Inputs,
+    Namespace,
+    is_users_class,
+    is_users_function,
+)
 from emucoll.sharing.portable import is_closed
 from emucoll.sharing.reads import reads_of_site
 from emucoll.sharing.shapes import Description
@@ -44,7 +53,7 @@ _OBJECTS_PER_S, _BYTES_PER_OBJECT = 50_000, 100
 _LARGE_BYTES = 2**16
 """From this size, a result is worth sharing however quickly it is made."""
 _ENTRY_BYTES, _CONSTANT_BYTES = 1000, 200
-_NO_INPUTS, _UNBOUND = Inputs({}, 0), object()
+_NO_INPUTS = Inputs({}, 0)
 _DOUBTS = NotShareable, AttributeError, LookupError, RecursionError, TypeError, ValueError
 """An object that cannot be inspected must not fail its rank."""
 
@@ -154,7 +163,7 @@ class Sharing:
             names = rewriting.FIND, rewriting.TAKE, rewriting.KEEP, rewriting.KEEP_VARIABLES
             methods = sharing._find, sharing._take, sharing._keep, sharing._keep_variables
             vars(builtins).update(zip(names, methods, strict=True))
-            sharing._note_tables_of_imports()
+            sharing._note_imports()
             sharing._records, sharing._size_bytes, sharing._is_running = {}, 0, True
             rewriting.switch_all(sharing._slow_s < math.inf)
             try:
@@ -179,16 +188,23 @@ class Sharing:
         """Return the sites whose evaluation has begun, and has not ended with a result."""
         return [each.site for each in self._records.values() if each.running]
 
-    def _note_tables_of_imports(self) -> None:
-        """Ranks share the modules for which it is proven that nothing changes their tables."""
+    def _note_imports(self) -> None:
+        """Ranks share the modules for which it is proven that nothing changes what they hold."""
         shared = (each for each in USERS_MODULES.values() if each.copied_because is None)
         names = {name for modules in shared for name in modules.specs if present_turn() is None}
-        for name in names & sys.modules.keys():
-            for value in vars(sys.modules[name]).values():
-                if type(value) in COLLECTIONS and len(value) > LARGE:
-                    with suppress(NotShareable):
-                        Description([value], _NO_INPUTS, {}, math.inf)
-                        self._constants[id(value)] = Constant(value, object(), set())
+        modules = (sys.modules[name] for name in names & sys.modules.keys())
+        values = [value for module in modules for value in vars(module).values()]
+        for value in values:
+            if type(value) in COLLECTIONS and len(value) > LARGE:
+                with suppress(*_DOUBTS):
+                    Description([value], _NO_INPUTS, {}, math.inf)
+                    self._constants[id(value)] = Constant(value, object(), set())
+        for value in values:
+            if is_users_function(value) or (type(value) is type and is_users_class(value)):
+                with suppress(OverflowError, *_DOUBTS):
+                    (proof := Inputs(self._constants, _MIN_PARTS)).add(value)
+                    if not proof.reads_packages:
+                        self._constants[id(value)] = Constant(value, object(), set(), proof)
 
     # -- what the sites call
 
@@ -233,7 +249,7 @@ class Sharing:
         try:
             inputs.read(reads_of_site(site), namespace)
             if site.received is not None:
-                inputs.add(namespace[rewriting.received_variable(record.number)])
+                inputs.add(namespace.get(rewriting.received_variable(record.number)))
             key = _Key((record.number, *inputs.key))
             entry = self._entries.get(key)
             if entry is not None and not (entry.is_portable or entry.classes <= inputs.classes):
@@ -407,25 +423,25 @@ def _worth_describing(record: _Record, entry: _Entry) -> float:
     return _OBJECTS_PER_S * entry.seconds if record.count == 1 else 0
 
 
-def _namespace_of(frame: FrameType) -> Mapping[str, Any]:
+def _namespace_of(frame: FrameType) -> Namespace:
     if frame.f_code.co_name == "<module>":
-        return ChainMap(frame.f_globals, frame.f_builtins)
+        return Namespace({}, frame.f_globals)
     variables = dict(snapshot := frame.f_locals)
     if type(snapshot) is dict:  # before Python 3.13, it would keep the objects alive
         snapshot.clear()
-    return ChainMap(variables, frame.f_globals, frame.f_builtins)
+    return Namespace(variables, frame.f_globals)
 
 
-def _outputs_in(namespace: Mapping[str, Any], site: Site) -> list[object]:
+def _outputs_in(namespace: Namespace, site: Site) -> list[object]:
     names = site.outputs if site.kind == "statements" else ()
-    return [namespace.get(name.id, _UNBOUND) for name in names]
+    return [namespace.get(name.id) for name in names]
 
 
 def _new_outputs(site: Site, frame: FrameType, earlier: list[object]) -> list[object]:
     """Return the values that some statements have assigned. Raises NotShareable."""
     outputs, inputs = _outputs_in(_namespace_of(frame), site), {name.id for name in site.inputs}
     for name, now, before in zip(site.outputs, outputs, earlier, strict=True):
-        if now is _UNBOUND or (now is before and name.id not in inputs):
+        if now is MISSING or (now is before and name.id not in inputs):
             raise NotShareable(f"{name.id} may not have been assigned")
     return outputs
 

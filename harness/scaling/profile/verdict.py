@@ -187,7 +187,10 @@ def describe_unseen(result: ProfileResult, command: str) -> list[Statement]:
             statements.append(Statement("", command, is_command=True))
     texts = [describe_unfinished(run) for run in result.other_runs if run.outcome != "finished"]
     texts += [describe_skipped(target_run)] if target_run and target_run.skipped else []
-    texts += describe_shared(target_run.shared if target_run else ())
     texts += [warning.text for warning in result.warnings if warning.code == TIMED_IN_SMALL_JOBS]
     statements += [Statement("", text) for text in (*texts, *result.unseen_branches)]
-    return [statements[0]._replace(label="limits"), *statements[1:]] if statements else []
+    statements[:1] = (first._replace(label="limits") for first in statements[:1])
+    return [
+        *labelled("shared", describe_shared(target_run.shared if target_run else ())),
+        *statements,
+    ]

@@ -1,6 +1,5 @@
 """With sharing forced, generated programs say, return and raise what Python alone lets them."""
 
-from collections import ChainMap
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -31,7 +30,7 @@ def test_sharing_is_invisible(seeds: range, tmp_path: Path) -> None:
 
 def forget_globals(original: Callable[..., None]) -> Callable[..., None]:
     def read(inputs: effects.Inputs, reads: Any, namespace: Any) -> None:
-        original(inputs, reads, ChainMap({"FACTOR": None}, namespace))
+        original(inputs, reads, namespace._replace(local={**namespace.local, "FACTOR": None}))
 
     return read
 

@@ -260,7 +260,8 @@ def _describe_outcome(result: CheckResult) -> str:
         if evidence.shortcut == "job-unchanged":
             return f"Nothing that the job runs has changed. The candidate ran once, with {largest}."
         if was_interrupted(result):  # the progress may have shown larger runs
-            sentences.append(f"The runs that were judged had up to {largest}.")
+            if result.spec is None or evidence.largest_n < result.spec.target:
+                sentences.append(f"The runs that were judged had up to {largest}.")
         elif result.verdict == "inconclusive":
             sentences.append(ran)
         elif _label(result) == "PASSED":
