@@ -16,8 +16,8 @@ _NOT_FOLLOWED = (
     *(ast.Await, ast.AsyncFor, ast.AsyncWith, ast.ClassDef),
     *(ast.Global, ast.Nonlocal, ast.Import, ast.ImportFrom),
 )
-_REACHES_OUTSIDE = re.compile(r"__.*|(gi|cr|ag|tb|f)_(frame|code)|tofile|ctypes|dump")
-"""The attributes that lead from plain data to anything else."""
+_REACHES_OUTSIDE = re.compile(r"__.*|(gi|cr|ag|tb|f)_(frame|code)|tofile|ctypes|dump|samples")
+"""The attributes that lead from plain data to anything else, or to random numbers."""
 _ITERATING_FUNCTIONS = {"enumerate", "iter", "join", "list", "map", "repr", "str", "tuple", "zip"}
 
 

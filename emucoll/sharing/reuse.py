@@ -37,7 +37,7 @@ from emucoll.source_files import parse_source
 USERS_MODULES: dict[str, UsersModules] = {}
 """For each module with code for ranks that the user has named, all that belong to it."""
 SLOW_S = 1e-4
-"""The time from which a site is worth sharing. Finding a result takes about a third of it."""
+"""The time from which a site is worth sharing. Finding a result takes a third of it or more."""
 _TRIES = 64
 """A site is switched off if it is quick for so many evaluations."""
 _MAX_REFUSALS, _PAYING_TRIES = 8, 4096
@@ -148,8 +148,11 @@ class Sharing:
         self._programs: dict[Source, Program] = {}
         self._size_bytes = 0
         self._spared_s = 0.0
-        self._found: Any = None
+        """How far this thread's CPU clock is behind that of a run in which nothing is shared."""
+        self._found: dict[int, Any] = {}
+        """What each frame is about to take, by its id. A formation may start real threads."""
         self._replaced: object = None
+        """The latest result that has given way to an equal one."""
         self._is_running = False
 
     @classmethod
@@ -228,8 +231,7 @@ class Sharing:
         return is_found
 
     def _take(self) -> Any:
-        found, self._found = self._found, None
-        return found
+        return self._found.pop(id(sys._getframe(1)))
 
     def _keep(self, number: int, value: object) -> object:
         """Return the value of an evaluation, or the equal one that the other ranks get."""
@@ -238,8 +240,10 @@ class Sharing:
 
     def _keep_variables(self, number: int) -> bool:
         """Return whether there are equal values to take for the variables of some statements."""
-        self._found = self._end_evaluation(self._records[number], sys._getframe(1), None)
-        return self._found is not None
+        results = self._end_evaluation(self._records[number], frame := sys._getframe(1), None)
+        if results is not None:
+            self._found[id(frame)] = results
+        return results is not None
 
     # -- before an evaluation
 
@@ -270,7 +274,8 @@ class Sharing:
     def _reuse(self, record: _Record, entry: _Entry, frame: FrameType) -> None:
         assert entry.results is not None
         self._entries.move_to_end(entry.key)
-        self._found = entry.results if record.site.kind == "statements" else entry.results[0]
+        has_variables = record.site.kind == "statements"
+        self._found[id(frame)] = entry.results if has_variables else entry.results[0]
         record.count, record.total_s = record.count + 1, record.total_s + entry.seconds
         record.saved_s += entry.seconds
         self.saved_s[record.site] += entry.seconds
