@@ -30,6 +30,7 @@ CONFINE_VARIABLE = "EMUCOLL_CONFINE"
 """With the value `off`, nothing is mounted."""
 _MAX_FOLDERS = 64
 """Each overlay takes about a millisecond in every run."""
+_MAX_NAMED_FOLDERS = 256
 _LOCAL = ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay")
 """Other file systems are left alone unless the job uses them, since a dead server blocks a call."""
 _FAILING = {"gpfs": "GPFS", "lustre": "Lustre", "panfs": "PanFS", "ecryptfs": "eCryptfs"}
@@ -173,7 +174,11 @@ class _MountTree:
         wanted += [path for path in possible if self.is_local(path) and not _SYSTEM.match(path)]
         usable = (path for path in dict.fromkeys(wanted) if os.access(f"{path}/.", os.X_OK))
         folders = tuple(sorted(islice(usable, _MAX_FOLDERS)))
-        read_only = tuple((path, why) for path, why in reasons.items() if path not in folders)
+        # The plan has to fit into a variable of the environment. A folder that it leaves out is
+        # read-only for the same reason as the divided one around it.
+        others = (path for path in dict.fromkeys((*wanted, *possible)) if path not in self._kinds)
+        omitted = {*folders, *islice(others, _MAX_NAMED_FOLDERS, None)}
+        read_only = tuple((path, why) for path, why in reasons.items() if path not in omitted)
         return Confinement(folders, read_only)
 
     def parts(self) -> Iterator[tuple[str, str]]:

@@ -8,7 +8,7 @@ import math
 import sys
 from collections import defaultdict
 from collections.abc import Collection
-from time import perf_counter
+from time import thread_time
 from types import CodeType, FrameType
 from typing import Any
 
@@ -60,7 +60,7 @@ class LineTimer:
         """
         self._other_sampled, self._lines_left = other_sampled, _MAX_LINES
         self._calls_left = _MAX_CALLS
-        self.running_number, self._since_s = self._sampled_number, perf_counter()
+        self.running_number, self._since_s = self._sampled_number, thread_time()
         # A signal handler calls this, perhaps while `_note_time` goes through the earlier times.
         self._pending_s = defaultdict(float)
         frame.f_trace = self._on_line
@@ -98,7 +98,7 @@ class LineTimer:
 
     def _note_time(self, counts: bool) -> None:
         """Give the time since the last event to the running line."""
-        seconds = perf_counter() - self._since_s
+        seconds = thread_time() - self._since_s
         self._traced_s += seconds
         self._overhead_s = min(self._overhead_s, seconds)
         pending_s = self._pending_s
@@ -109,4 +109,4 @@ class LineTimer:
             pending_s.clear()
         elif self.running_number in self._other_sampled:
             pending_s.clear()
-        self._since_s = perf_counter()
+        self._since_s = thread_time()

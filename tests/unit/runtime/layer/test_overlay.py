@@ -129,6 +129,16 @@ def test_python_can_remove_and_replace_the_top_of_a_mount(job: Path) -> None:
 
 
 @with_overlays
+def test_a_thousand_folders_beside_a_mount_are_all_protected(job: Path) -> None:
+    names = [f"{number:04}-{'user' * 30}" for number in range(1000)]
+    make(*(f"../{name}/notes" for name in names))
+    code = f"subprocess.run('echo harm > ../{names[-1]}/notes', shell=True, capture_output=True)"
+    prefix = *with_mounts("mkdir ../volume && mount -t tmpfs none ../volume"), *AS_ORDINARY_USER
+    run_command(prefix, f"run({code!r})")
+    assert contents(job.parent / names[-1]) == {"notes": b"real"}
+
+
+@with_overlays
 def test_git_and_imports_are_no_changes_of_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
     Path("module.py").write_text("")

@@ -139,7 +139,7 @@ def test_the_cost_of_tracing_does_not_hide_a_line_that_is_only_a_little_slower(
 ) -> None:
     """Each traced line takes one tick of this clock, and one of three takes two more."""
     ticks = count()
-    monkeypatch.setattr(line_timer, "perf_counter", ticks.__next__)
+    monkeypatch.setattr(line_timer, "thread_time", ticks.__next__)
     frame, previous = sys._getframe(), sys.gettrace()
     slow_number = frame.f_lineno + 5
     timer = LineTimer(frame.f_code, sampled_number=slow_number + 1)
