@@ -119,7 +119,11 @@ class _Rewriter:
             rest = self._plain_copy(node, {**variables, received: name})
             parts = [self.copy(received, variables), rest]
         plain = self._plain_copy(node, variables)
-        return _expression(f"{shared} if {switch_of(number)} else ...", node, *parts, plain)
+        choice = f"{shared} if {switch_of(number)} else ..."
+        if isinstance(self._sites[number].source.parents[node], ast.Expr):
+            # Python gives no line to discarding the value of a choice. A warning may need one.
+            choice = f"[{choice}][0]"
+        return _expression(choice, node, *parts, plain)
 
     def _plain_copy(self, node: ast.AST, variables: Mapping[ast.AST, str]) -> Any:
         fields = {name: self.copy(value, variables) for name, value in ast.iter_fields(node)}
