@@ -222,7 +222,8 @@ def describe_target(
         )
         if any(standing.computing_s for standing in result.ranking):
             text += " What your code computes was measured on this machine."
-        if any(run.plan and workload_of(run).user_modules for run in spec.runs):
+        own = (workload for workload in map(workload_of, spec.runs) if workload.user_modules)
+        if any(workload.forms_ring and not workload.supports("allgather") for workload in own):
             text += " Of your own plan, only the computation that it declares is included."
         if flags := list(_flags_left_out(spec)):
             text += f" Unlike the runs, the projection is without {join_words(flags)}."

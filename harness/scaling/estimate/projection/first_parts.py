@@ -27,7 +27,7 @@ def needs_trials(task: Task) -> bool:
     """Return whether a task's computation counts, or whether it is too large for one simulation. A
     plan declares its computation, and a script's has been recorded.
     """
-    if task.script or task.all_ranks or task.formation:
+    if task.all_ranks or task.formation:
         return False
     workload = workload_of(task.spec)
     if not workload.supports("allgather"):
