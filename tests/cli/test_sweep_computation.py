@@ -72,13 +72,22 @@ def test_the_program_with_fewer_requests_loses_by_its_computation(
     emucoll: Commands, tmp_path: Path
 ) -> None:
     (tmp_path / "own.py").write_text(PROGRAMS)
-    flags = "-np", 8, "--world", "virtual", "--target", 4096, "--budget", "10s", "--json"
-    designs = "--program", "own:heavy,own:lean,own:endless,own:fails_at_target"
-    lean, heavy, endless, failing = emucoll("sweep", *flags, *designs, cwd=tmp_path).document[
-        "ranking"
-    ]
+    flags = "-np", 8, "--world", "virtual", "--target", 4096, "--budget", "20s", "--json"
+    designs = "--program", "own:heavy,own:lean"
+    lean, heavy = emucoll("sweep", *flags, *designs, cwd=tmp_path).document["ranking"]
     assert (lean["of"], lean["faster_than"]) == ("own:lean", ["own:heavy"])
     assert heavy["extrapolated_from"] and heavy["computing_s"] > heavy["seconds"] / 2
+
+
+@pytest.mark.full
+def test_a_design_is_ranked_beside_one_that_never_ends_and_one_that_fails(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    (tmp_path / "own.py").write_text(PROGRAMS)
+    flags = "-np", 8, "--world", "virtual", "--target", 4096, "--budget", "10s", "--json"
+    designs = "--program", "own:endless,own:lean,own:fails_at_target"
+    lean, endless, failing = emucoll("sweep", *flags, *designs, cwd=tmp_path).document["ranking"]
+    assert lean["of"] == "own:lean" and lean["seconds"]
     assert (endless["seconds"], endless["failure"]) == (None, None)
     assert "own.py:12" in endless["unfinished"] or "own.py:13" in endless["unfinished"]
     assert "with 4,096 ranks, it fails at own.py:16" in failing["failure"]

@@ -216,20 +216,21 @@ def _next_timing(ladder: Ladder) -> Request | None:
     if timings and not timings[-1].is_finished and _slow_lines(runs[:-1], question.largest_size):
         return None
 
-    ranks = {rank for each, at in wanted for rank in _corresponding_ranks(each, at, n)}
-    chosen = sorted(ranks or usual_ranks(n)[:-1])
     lines = [each.stack[-1] for each, _ in wanted]
-    computing_s = len(chosen) * sum(predict_rank_s(runs, line, n) for line in lines)
+    rank_s = sum(predict_rank_s(runs, line, n) for line in lines)
     allowed_s = max(question.budget_s / 3, time_for_steps_s(question))
     left_s = allowed_s - sum(timing.cpu_s for timing in timings)
-    if question.start_s + computing_s > left_s:
+    # If several ranks take too long, fewer samples have to tell which one is the busiest.
+    choices = (_ranks_to_time(wanted, n, min_s) for min_s in (CLEAR_S, NOTABLE_S))
+    affordable = (ranks for ranks in choices if question.start_s + len(ranks) * rank_s <= left_s)
+    if (chosen := next(affordable, None)) is None:
         return None
     # The ranks may come to their lines only when the whole job has got there.
     reaching_s = _SEARCH_S + bool(wanted) * 2 * ladder.need(n).simulating_s
     call_stacks = [call.stack for call in ladder.finished()[-1].made_calls]
     return Request(
         n=n,
-        max_cpu_s=min(left_s, reaching_s + _MAX_SLOWDOWN * computing_s),
+        max_cpu_s=min(left_s, reaching_s + _MAX_SLOWDOWN * len(chosen) * rank_s),
         timing=Timing(chosen, lines, call_stacks),
     )
 
@@ -254,10 +255,16 @@ def _shows_a_line(run: Trial) -> bool:
     return any(each.all_ranks_s > NOTABLE_S for each in run.busiest_ranks)
 
 
-def _corresponding_ranks(computed: BusiestRank, smaller: int, n: int) -> Sequence[int]:
-    """Return the ranks of a larger job of which one will be the busiest at a line."""
-    if not (computed.is_alone or computed.seconds > CLEAR_S):
-        return usual_ranks(n)[:-1]
-    if computed.rank == smaller // 2:
-        return [n // 2]
-    return [computed.rank if computed.rank < smaller // 2 else n - (smaller - computed.rank)]
+def _ranks_to_time(wanted: Sequence[tuple[BusiestRank, int]], n: int, min_s: float) -> list[int]:
+    """Return the ranks of a larger job of which one will be the busiest at each line. A rank that
+    has computed for less than `min_s` may have been the busiest by chance.
+    """
+    ranks: set[int] = set()
+    for computed, smaller in wanted:
+        if not (computed.is_alone or computed.seconds > min_s):
+            ranks.update(usual_ranks(n)[:-1])
+        elif computed.rank == smaller // 2:
+            ranks.add(n // 2)
+        else:
+            ranks.add(computed.rank + (0 if computed.rank < smaller // 2 else n - smaller))
+    return sorted(ranks or usual_ranks(n)[:-1])

@@ -8,7 +8,7 @@ from emucoll.harness.scaling.estimate.child.longest_chain import (
     longest_chain,
 )
 from emucoll.harness.scaling.estimate.child.samplers import find_busiest_ranks
-from emucoll.harness.scaling.estimate.next_trial import _corresponding_ranks
+from emucoll.harness.scaling.estimate.next_trial import _ranks_to_time
 from emucoll.harness.scaling.estimate.recording.users_lines import Line
 from emucoll.harness.scaling.estimate.trial import BusiestRank
 
@@ -39,7 +39,7 @@ def test_a_line_without_time_has_no_busiest_rank() -> None:
 @pytest.mark.parametrize(("rank", "in_larger_job"), [(0, 0), (3, 3), (50, 500), (98, 998)])
 def test_a_lone_rank_keeps_its_place_in_a_larger_job(rank: int, in_larger_job: int) -> None:
     computed = BusiestRank((HELPER,), rank, 0.05, is_alone=True)
-    assert _corresponding_ranks(computed, 100, 1000) == [in_larger_job]
+    assert _ranks_to_time([(computed, 100)], 1000, min_s=0.1) == [in_larger_job]
 
 
 @pytest.mark.parametrize(("bystander_s", "ranks"), [(2.5, [0, 1]), (3.5, [2])])
