@@ -33,7 +33,7 @@ from tests.agreement.advice import check_advice
 from tests.cli import test_gallery
 from tests.interop import test_growth_laws, test_library_check, test_real_lab, test_real_nccl_lab
 from tests.interop.fetch import fetch_extrap, fetch_torch
-from tests.planted import designs, ordinary, own_state, slow_changes
+from tests.planted import barriers, designs, ordinary, own_state, slow_changes
 from tests.planted.draws import drawn
 from tests.real_nccl import debian_nccl
 from tests.scale import (
@@ -196,6 +196,11 @@ ALL_STUDIES = {
     "one-estimate": Study(range(20), ordinary.agreement, {"within 5 %": (1.0, 1.0)}),
     "same-code": Study(
         range(20), ordinary.same_code, {"fails": (0.0, 0.0), "same exit code": (1.0, 1.0)}
+    ),
+    "barriers": Study(
+        range(1000, 1040),
+        barriers.measure,
+        {"broken fails": (0.95, 1.0), "harmless fails": (0.0, 0.0)},
     ),
     "own-state": Study(range(40), own_state.has_same_calls, {"same calls": (1.0, 1.0)}),
     "unchanged-library": Study(range(20), _unchanged_library),

@@ -10,6 +10,7 @@ from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
 
+from emucoll.harness.results.barriers import Order
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.files import FileChanges
 from emucoll.harness.results.library import Library
@@ -486,6 +487,8 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     """
     store_content: StoreContent | None = None
     """In virtual time, what your program or formation has left in the store."""
+    order: Order | None = None
+    """With `--barriers`, what has waited for what in a run that has finished."""
     simulation: Simulation | None = None
     """In virtual time, what the simulation itself cost."""
     hosts: list[Host] = []

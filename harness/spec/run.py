@@ -206,6 +206,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the ranks of a library use their communicator after they have initialized it."""
     private_files: bool = False
     """Whether a program's changes to files are seen only by its ranks, and then discarded."""
+    barriers: bool = False
+    """Whether the run finds out which of the user's functions are barriers."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into a base class such as RankFault. Convert each to its

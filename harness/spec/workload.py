@@ -27,6 +27,7 @@ _ONLY_FOR = {
     "param": "--allgather, --formation or --program",
     "charge_cpu": "--program",
     "invariant": "--program",
+    "barriers": "--formation or --program",
     "private_files": "--program",
     "exercise": "--library",
     **dict.fromkeys(("real", "real_ranks"), "--library or --script"),

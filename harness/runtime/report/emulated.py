@@ -8,6 +8,7 @@ from emucoll.harness.formatting import format_bytes, format_duration, pluralize
 from emucoll.harness.report.common import describe_environment, describe_saving
 from emucoll.harness.report.model import Block, Missing, Report, Section, Statement, labelled
 from emucoll.harness.report.terminal import text_lines
+from emucoll.harness.results.barriers import describe_order
 from emucoll.harness.results.files import FileChanges, describe_file_changes
 from emucoll.harness.results.phases import EMUCOLL_ONLY_PHASES, largest_phase
 from emucoll.harness.results.program_lines import depends_on_timing
@@ -68,6 +69,8 @@ class RunReporter:
         if result.total_s is not None:
             time = self._describe_repeats() or self.describe_time(result.total_s)
             statements += [Statement("time", time), *self.highlights()]
+        if result.order is not None:
+            statements += labelled("order", describe_order(result.order))
         return [*statements, *self.side_effects(), *labelled("note", self.notes())]
 
     def side_effects(self) -> list[Statement]:

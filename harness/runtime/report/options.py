@@ -48,6 +48,7 @@ def describe_options(result: RunResult, spec: Spec) -> str:
     flags += [f"--inject {fault}" for fault in spec.inject]
     flags += ["--no-nvls"] * (not spec.nvls) + ["--charge-cpu"] * spec.charge_cpu
     flags += ["--exercise"] * spec.exercise + ["--private-files"] * spec.private_files
+    flags += ["--barriers"] * spec.barriers
     flags += ["--", shlex.join(spec.script_args)] if spec.script_args else []
     return " ".join([f"Options: {' '.join(flags)}.", *describe_release(spec.group_layout or "")])
 

@@ -30,6 +30,7 @@ from emucoll.harness.runtime.processes.usage import cpu_s, peak_rss_bytes
 from emucoll.harness.runtime.result.assemble import EngineMeasurements
 from emucoll.harness.runtime.result.finish import finish_run
 from emucoll.harness.runtime.simulation.limits import name_retry_settings
+from emucoll.harness.runtime.simulation.ordered_run import MAX_RANKS, OrderedRun
 from emucoll.harness.runtime.simulation.progress import SimulatedProgress
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.simulation.strategy import is_vectorized
@@ -66,6 +67,10 @@ def check_virtual_options(spec: Spec) -> None:
             "--world virtual needs --cluster. Give a cluster file, or one of "
             f"{', '.join(bundled_names('clusters'))}."
         )
+    if spec.barriers and (spec.nranks > MAX_RANKS or spec.inject):
+        raise UsageError(f"--barriers needs a job of at most {MAX_RANKS} ranks, without --inject.")
+    if spec.barriers and spec.program is None and not is_path(spec.formation):
+        raise UsageError("--barriers needs --program, or a --formation of your own.")
     # Imported here, since it needs click, which the workers of a projection do without.
     from emucoll.harness.spec.options.run import flags_needing_world
 
@@ -162,7 +167,7 @@ def _simulate(
     with lock_directory(resolved.spec.out):
         if resolved.spec.out is not None:
             prepare_directory(resolved.spec.out)
-        simulator = VirtualRun(resolved, setting)
+        simulator = (OrderedRun if resolved.spec.barriers else VirtualRun)(resolved, setting)
         if progress is not None:
             if progress.is_watched:
                 SimulatedProgress(simulator, progress)  # attaches itself to the simulator
@@ -270,6 +275,8 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     result.kind = "simulated"
     result.trace_hash = None if simulator.setting.times_only else simulator.digest()
     result.store_content = describe_store(simulator)
+    if isinstance(simulator, OrderedRun) and result.ok:
+        result.order = simulator.order()
     result.workers, result.saturated, result.memory = None, None, Memory()
     result.phases = [
         msgspec.structs.replace(phase, kind="simulated", cpu_s=None)

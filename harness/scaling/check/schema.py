@@ -27,9 +27,13 @@ RULES: dict[Rule, str] = {
     "same-code": "If only names or the layout have changed, the candidate's large runs stand for "
     "those of the base, so that both are charged the same time.",
     "works": "The candidate fails if it does not build or fails a small run. In any other run, it "
-    "fails if it breaks where the base does not, or in another way at a changed line. It also "
+    "fails if it breaks where the base does not, or in another way at a changed line, or if it "
+    "hangs or has a wrong result where the base raises an error. It also "
     "fails if it is stopped unexpectedly where the base finishes, after twice the base's time or "
     "memory, or a tenth more simulated time.",
+    "order": "The candidate fails if a function that is always a barrier in the base is one only "
+    "in some calls or at some sizes, or if its store can end before a rank's last request. A "
+    "barrier may be removed altogether.",
     "bound": "A value fails if it is above its bound. If runs were repeated, their lowest counts. "
     "A rise at the target that your code's measured time could explain has to show twice.",
     "growth": "A value fails if it grows faster with the number of ranks than its gate allows.",

@@ -185,6 +185,8 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The value of `--budget`."""
     start_skew: str | None = None
     """The value of `--start-skew`."""
+    compares_barriers: bool = False
+    """True if the small jobs of both sides are compared in what waits for what."""
 
     @property
     def runs_target(self) -> bool:

@@ -298,6 +298,13 @@ RUN_OPTIONS: OptionGroups = {
             rare=True,
         ),
         Option(
+            "--barriers",
+            "Show which functions of your program or formation are barriers, as `emucoll check` "
+            "finds them. The last rank is slightly slow in such a run.",
+            only_in="virtual",
+            rare=True,
+        ),
+        Option(
             "--charge-cpu/--no-charge-cpu",
             "Advance virtual time by the CPU time that your program uses. This can reveal races, "
             "but the results then vary from run to run. Default: off.",

@@ -6,8 +6,9 @@ Most of them only have to work. The base makes such a run only if the candidate 
 import math
 from itertools import count
 
-from emucoll.harness.formatting import pluralize
+from emucoll.harness.formatting import as_sentence, pluralize
 from emucoll.harness.results.failures import has_met_limit
+from emucoll.harness.scaling.check.decide.barriers import judge_barriers, judge_store
 from emucoll.harness.scaling.check.decide.comparisons import compare_all
 from emucoll.harness.scaling.check.decide.findings import LARGE_RUNS_DONE, Findings, MissingRuns
 from emucoll.harness.scaling.check.decide.records import RunRecord, has_crashed, is_refused
@@ -25,6 +26,9 @@ _MAX_SMALL_SIZE = 20
 """Every size up to this one is run. That has two full hosts, and a third with one rank or more."""
 _UNEQUAL_HOSTS = "3,1,4,2"
 """The ranks of each host, over and over. Small hosts let a small job have up to eight of them."""
+_SIZES_OF_GROUPS, _SIZES_OF_UNEQUAL_HOSTS = (32, 67), (4, 10, 14, 20)
+"""Beside the small jobs on equal hosts, barriers are compared at these sizes."""
+_MAX_RACING = 3
 _MAX_FRUITLESS_S = 20.0
 """The time for small jobs that the base fails as well. A hang can take long to simulate."""
 _LATE, _BRIEFLY_LATE = "60s", "200ms"
@@ -52,7 +56,12 @@ def judge_variants(found: Findings) -> None:
     first = found.records[0]
     if not first.run.is_simulated:
         return
-    _try_small_sizes(found, first.run)
+    # A program that serves the store imports PyTorch, which makes its many small jobs slow.
+    judge_store(found, list(_runs_with_barriers(found, first.run).values())[:2])
+    if not found.has_failed:
+        _try_small_sizes(found, first.run)
+    if not found.has_failed:
+        _compare_barriers(found, first.run)
     if found.spec.start_skew is None:
         # The first and the last rank often have a role. Rank 1 stands for all the others.
         for rank in (0, 1, first.run.spec.nranks - 1):
@@ -71,20 +80,25 @@ def _try_small_sizes(found: Findings, first: Run) -> None:
     for run in list(labels)[int(_UNEQUAL_HOSTS[0]) :]:  # smaller jobs have only one host
         labels[run.with_options("--ranks-per-host", _UNEQUAL_HOSTS)] = "unequal hosts"
     runs = sorted(labels.keys() - known, key=lambda run: (run.spec.nranks, labels[run]))
+    # One run can serve both purposes, if enough ranks beside the slow one are left for a race.
+    with_barriers = _runs_with_barriers(found, first)
+    tried = [with_barriers.get(run, run) if run.spec.nranks > _MAX_RACING else run for run in runs]
     refused: list[RunRecord] = []
     fruitless_s = 0.0
     for index, run in enumerate(runs):
         if fruitless_s > _MAX_FRUITLESS_S:
             found.limits.append(f"{len(runs) - index} small jobs were left out, to save time.")
             break
-        if not found.evidence.observed("candidate", run):
-            batch = runs[index : index + found.evidence.cores]
+        if not found.evidence.observed("candidate", tried[index]):
+            batch = tried[index : index + found.evidence.cores]
             batch = [each for each in batch if not found.evidence.observed("candidate", each)]
             raise MissingRuns(Request(_SMALL_JOB, tuple(batch), ("candidate",)))
-        if found.evidence.results("candidate", run)[0].ok:
+        if found.evidence.results("candidate", tried[index])[0].ok:
             continue
+        if found.result("candidate", run, _SMALL_JOB).ok:
+            run = tried[index]  # it fails only with a slow rank
         found.require_new_base(run, _SMALL_JOB)
-        record = RunRecord(run, labels[run], is_optional=True).fill(found.evidence)
+        record = RunRecord(run, labels[runs[index]], is_optional=True).fill(found.evidence)
         if record.refusal is not None:
             refused.append(record)
             fruitless_s += sum(found.evidence.observed(side, run)[0].seconds for side in BOTH_SIDES)
@@ -92,13 +106,38 @@ def _try_small_sizes(found: Findings, first: Run) -> None:
         _keep(found, record)
         if found.has_failed:
             return
-    if len(refused) == 1:
-        note_refused_size(found, refused[0])
-    elif refused:
+    if refused:
+        smallest = refused[0]
+        assert smallest.refusal is not None and smallest.refusal.error is not None
+        jobs = "a small job" if len(refused) == 1 else f"{len(refused)} small jobs"
         found.limits.append(
-            f"Both revisions fail {len(refused)} of the small jobs, so these were not compared. "
-            f"One of them is `{refused[0].run.command()}`."
+            f"Both revisions fail {jobs}, which may be a bug that they share. The smallest is "
+            f"`{smallest.run.command()}`. {as_sentence(smallest.refusal.error.what)}"
         )
+
+
+def _runs_with_barriers(found: Findings, first: Run) -> dict[Run, Run]:
+    """Return the small jobs whose barriers are compared, each with the run that finds these."""
+    change = found.evidence.change
+    if not found.spec.compares_barriers or change is None or change.only_renames:
+        return {}
+    largest = found.spec.max_np or found.spec.target
+    runs = []
+    for n in (*range(2, _MAX_SMALL_SIZE + 1), *_SIZES_OF_GROUPS):
+        runs.append(first.with_size(n))
+        if n in _SIZES_OF_UNEQUAL_HOSTS:
+            runs.append(runs[-1].with_options("--ranks-per-host", _UNEQUAL_HOSTS))
+    return {run: run.with_options("--barriers") for run in runs if run.spec.nranks <= largest}
+
+
+def _compare_barriers(found: Findings, first: Run) -> None:
+    working = [
+        with_barriers
+        for run, with_barriers in _runs_with_barriers(found, first).items()
+        if all(result.ok for result in found.evidence.results("candidate", run))
+    ]
+    if working and not found.needs_no_comparison:
+        judge_barriers(found, working)
 
 
 def _try_second_initialization(found: Findings, first: Run) -> None:

@@ -12,7 +12,7 @@ from emucoll.harness.results.metrics import (
     Metric,
     extract_metrics,
 )
-from emucoll.harness.results.schema import RunResult, StoreContent
+from emucoll.harness.results.schema import RunError, RunResult, StoreContent
 from emucoll.harness.results.script_lines import line_costs
 from emucoll.harness.scaling.check.decide.programs import Calls, sends_of
 from emucoll.harness.scaling.check.decide.scripts import ScriptLines
@@ -20,6 +20,11 @@ from emucoll.harness.scaling.check.evidence import CheckEvidence
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.estimate.size_runs import is_timeout_or_limit
 from emucoll.harness.spec.series import series_key, series_names
+
+_SILENT_FAILURES = (
+    *(ErrorCode.WRONG_DATA, ErrorCode.WRONG_ALGORITHM, ErrorCode.WRONG_RING),
+    *(ErrorCode.HANG, ErrorCode.DEADLINE, ErrorCode.TIMEOUT),
+)
 
 
 @dataclass(eq=False)
@@ -93,7 +98,11 @@ class RunRecord:
         base.
         """
         self.has_base_worked |= bool(self.base) or (base is not None and base.ok)
-        if base is not None and not base.ok and (self.run.is_uneven or self.is_optional):
+        if base is not None and _fails_worse(candidate, base):
+            self.cause = (
+                f"The base raises an error of its own instead: {base.error and base.error.what}."
+            )
+        elif base is not None and not base.ok and (self.run.is_uneven or self.is_optional):
             self.refusal = self.refusal or base
         if not candidate.ok and not self._is_limit_of_emucoll(candidate, base):
             self.failure = self.failure or candidate
@@ -135,6 +144,21 @@ class RunRecord:
             # A deadline or a lost process counts against the change unless both sides end so.
             return other_side is not None and other_side.exit_code == HARNESS
         return has_met_limit(result)
+
+
+def _fails_worse(candidate: RunResult, base: RunResult) -> bool:
+    """Return whether the candidate hangs or has a wrong result where the base raises an error."""
+    if candidate.error is None or base.error is None or has_met_limit(candidate):
+        return False
+    is_silent = candidate.error.code in _SILENT_FAILURES and not _has_raised(candidate.error)
+    return is_silent and _has_raised(base.error)
+
+
+def _has_raised(error: RunError) -> bool:
+    """The dry run of an AllGather has one code for all mistakes, but only an exception has this."""
+    has_traceback = (error.evidence or "").startswith("Traceback")
+    is_in_dry_run = error.code == ErrorCode.WRONG_ALGORITHM and has_traceback
+    return is_in_dry_run or error.code == ErrorCode.RANK_RAISED
 
 
 def is_refused(result: RunResult) -> bool:

@@ -3,7 +3,7 @@
 import inspect
 from typing import NamedTuple
 
-from tests.planted import pods
+from tests.planted import barriers, pods
 
 
 class Change(NamedTuple):
@@ -163,6 +163,12 @@ async def allgather(comm):
         distance *= 2
 """
 CHANGES = {
+    "program-stale-barrier": Change(
+        barriers.change(0).base, barriers.change(0).base.replace("{step}", ""), _QUICK
+    ),
+    "program-owner-leaves": Change(
+        barriers.OWNER, barriers.OWNER.replace("range(n)", "range(min(n, 8))"), _QUICK
+    ),
     "program-harmless": Change(PROGRAM, PROGRAM.replace("a/", "address/"), _TARGET),
     "program-dead-branch": _edited(
         "    if time.timezone > 10**6:\n        print(rank)\n", "print", "time.sleep"

@@ -20,6 +20,8 @@ CASES = {
     "program-more-sets-in-quick-check": ("fail", "bound"),
     "program-trade-off": ("pass", "constant-rise"),
     "program-requests-of-leaders": ("fail", "bound"),
+    "program-stale-barrier": ("fail", "order"),
+    "program-owner-leaves": ("fail", "order"),
     "program-late-rank": ("fail", "works"),
     "program-fix-of-quadratic": ("pass", "growth"),
     "program-overflow": ("fail", "works"),
