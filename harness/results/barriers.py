@@ -25,6 +25,8 @@ class FunctionOrder(msgspec.Struct, frozen=True, kw_only=True):
     function: str
     location: str
     """The line that defines it."""
+    strings_hash: int = 0
+    """A hash of the strings in its code, such as keys, by which it is known under another name."""
     barriers: int
     """How many of a rank's calls are barriers."""
     early_return: EarlyReturn | None = None
@@ -51,8 +53,8 @@ class StrandedRank(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """What has waited for what. It follows from the messages and from the store's keys, so it holds
-    however late any rank is.
+    """What has waited for what. It follows from the messages and from the store's keys, and not
+    from the times.
     """
 
     functions: list[FunctionOrder]
@@ -69,7 +71,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
 def describe_early_return(function: str, early: EarlyReturn) -> str:
     """Return a clause about a call that is no barrier."""
     return (
-        f"rank {early.rank:,} can leave its call {early.nth:,} of {function} at {early.location} "
+        f"rank {early.rank:,} can leave its call {early.nth:,} of {function} from {early.location} "
         f"before rank {early.missing_rank:,} has entered it"
     )
 
@@ -90,7 +92,7 @@ def describe_order(order: Order) -> list[str]:
             texts.append(f"Here, {describe_early_return(each.function, each.early_return)}.")
         elif each.is_innermost:
             calls = pluralize(each.barriers, "call")
-            texts.append(f"{each.function} at {each.location} is a barrier in its {calls}.")
+            texts.append(f"{each.function} ({each.location}) is a barrier in its {calls}.")
     if order.stranded is not None:
         texts.append(f"Here, {describe_stranded(order.stranded)}.")
     return texts or ["No function waits for another rank."]

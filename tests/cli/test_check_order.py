@@ -49,6 +49,14 @@ def test_a_broken_barrier_fails_with_a_command_that_shows_it(tmp_path: Path) -> 
 
 
 @pytest.mark.full
+def test_a_poll_that_counts_itself_is_no_barrier(tmp_path: Path) -> None:
+    base = barriers.change(2).base.replace("0.05", "1")
+    candidate = base.replace('    store.add(f"{name}/count", 1)\n', "").replace('", 0)', '", 1)')
+    gate = check(tmp_path, base, candidate, "--program mine:main")["gates"][0]
+    assert gate["rule"] == "order"
+
+
+@pytest.mark.full
 def test_an_owner_that_no_longer_waits_for_all_fails(tmp_path: Path) -> None:
     candidate = OWNER.replace("range(n)", "range(min(n, 8))")
     result = check(tmp_path, OWNER, candidate, "--program mine:main", PYTHONPATH=torch_path())

@@ -24,6 +24,7 @@ class Function(NamedTuple):
 
     name: str
     location: str
+    strings_hash: int = 0
 
 
 @dataclass(eq=False, slots=True)
@@ -112,6 +113,7 @@ def find_order(events: Sequence[Event], nranks: int) -> Order:
         FunctionOrder(
             function=function.name,
             location=function.location,
+            strings_hash=function.strings_hash,
             barriers=len(barriers),
             early_return=next((early for _, early in leaks), None),
             has_partial_wait=any(history.has(span, "waits") for span, _ in leaks),

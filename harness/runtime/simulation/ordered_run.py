@@ -1,6 +1,7 @@
 """A simulation that records the events from which `order` finds the barriers."""
 
 import asyncio
+import dis
 import linecache
 import re
 import sys
@@ -9,6 +10,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from functools import cache, partial
 from types import CodeType, FrameType
 from typing import Any
+from zlib import crc32
 
 from emucoll.harness.results.barriers import Order
 from emucoll.harness.runtime import private_files
@@ -194,7 +196,10 @@ def _watched_function(code: CodeType) -> Function | None:
         return Function("store.barrier", "PyTorch")
     if code.co_name.startswith("<") or not _is_users_code(code.co_filename):
         return None
-    return Function(code.co_qualname, f"{short_path(code.co_filename)}:{code.co_firstlineno}")
+    constants = (each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_CONST")
+    text = "".join(sorted({each for each in constants if isinstance(each, str)}))
+    location = f"{short_path(code.co_filename)}:{code.co_firstlineno}"
+    return Function(code.co_qualname, location, crc32(ascii(text).encode()) if text else 0)
 
 
 @cache

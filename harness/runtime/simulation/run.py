@@ -67,8 +67,10 @@ def check_virtual_options(spec: Spec) -> None:
             "--world virtual needs --cluster. Give a cluster file, or one of "
             f"{', '.join(bundled_names('clusters'))}."
         )
-    if spec.barriers and (spec.nranks > MAX_RANKS or spec.inject):
-        raise UsageError(f"--barriers needs a job of at most {MAX_RANKS} ranks, without --inject.")
+    if spec.barriers and not 2 <= spec.nranks <= MAX_RANKS:
+        raise UsageError(f"--barriers needs a job of 2 to {MAX_RANKS} ranks.")
+    if spec.barriers and spec.inject:
+        raise UsageError("--barriers cannot be combined with --inject.")
     if spec.barriers and spec.program is None and not is_path(spec.formation):
         raise UsageError("--barriers needs --program, or a --formation of your own.")
     # Imported here, since it needs click, which the workers of a projection do without.

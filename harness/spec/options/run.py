@@ -300,7 +300,8 @@ RUN_OPTIONS: OptionGroups = {
         Option(
             "--barriers",
             "Show which functions of your program or formation are barriers, as `emucoll check` "
-            "finds them. The last rank is slightly slow in such a run.",
+            "finds them. The job can have up to 512 ranks and no faults, and its last rank is "
+            "slightly slow.",
             only_in="virtual",
             rare=True,
         ),

@@ -6,7 +6,7 @@ Most of them only have to work. The base makes such a run only if the candidate 
 import math
 from itertools import count
 
-from emucoll.harness.formatting import as_sentence, pluralize
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.scaling.check.decide.barriers import judge_barriers, judge_store
 from emucoll.harness.scaling.check.decide.comparisons import compare_all
@@ -33,6 +33,7 @@ _MAX_FRUITLESS_S = 20.0
 """The time for small jobs that the base fails as well. A hang can take long to simulate."""
 _LATE, _BRIEFLY_LATE = "60s", "200ms"
 """The delay of a rank in virtual time, and over sockets."""
+_LATER_THAN_POLLS = "3s"
 _MIN_RESTART_DEADLINE_S = 10
 _MAX_SUGGESTED_SIZES, _MAX_SUGGESTED_RANKS = 6, 4096
 """How many sizes are tried in order to reach changed code, and how large they may be."""
@@ -61,7 +62,7 @@ def judge_variants(found: Findings) -> None:
     if not found.has_failed:
         _try_small_sizes(found, first.run)
     if not found.has_failed:
-        _compare_barriers(found, first.run)
+        _compare_barriers(found, first)
     if found.spec.start_skew is None:
         # The first and the last rank often have a role. Rank 1 stands for all the others.
         for rank in (0, 1, first.run.spec.nranks - 1):
@@ -108,11 +109,11 @@ def _try_small_sizes(found: Findings, first: Run) -> None:
             return
     if refused:
         smallest = refused[0]
-        assert smallest.refusal is not None and smallest.refusal.error is not None
+        assert smallest.refusal is not None
         jobs = "a small job" if len(refused) == 1 else f"{len(refused)} small jobs"
         found.limits.append(
             f"Both revisions fail {jobs}, which may be a bug that they share. The smallest is "
-            f"`{smallest.run.command()}`. {as_sentence(smallest.refusal.error.what)}"
+            f"`{smallest.run.command()}`. {smallest.explain_briefly(smallest.refusal)}"
         )
 
 
@@ -130,14 +131,20 @@ def _runs_with_barriers(found: Findings, first: Run) -> dict[Run, Run]:
     return {run: run.with_options("--barriers") for run in runs if run.spec.nranks <= largest}
 
 
-def _compare_barriers(found: Findings, first: Run) -> None:
-    working = [
+def _compare_barriers(found: Findings, first: RunRecord) -> None:
+    runs = [
         with_barriers
-        for run, with_barriers in _runs_with_barriers(found, first).items()
+        for run, with_barriers in _runs_with_barriers(found, first.run).items()
         if all(result.ok for result in found.evidence.results("candidate", run))
     ]
-    if working and not found.needs_no_comparison:
-        judge_barriers(found, working)
+    if not runs or found.needs_no_comparison:
+        return
+    # What a rank does after a pause between its polls shows only if another is later than that.
+    if any(call.operation == "sleep" for repeat in first.calls.candidate for call in repeat):
+        late = f"ranks:{first.run.spec.nranks - 1}={_LATER_THAN_POLLS}"
+        run = first.run.without_options("--start-skew")
+        runs.append(run.with_options("--start-skew", late, "--barriers"))
+    judge_barriers(found, sorted(runs, key=lambda run: run.spec.nranks))
 
 
 def _try_second_initialization(found: Findings, first: Run) -> None:

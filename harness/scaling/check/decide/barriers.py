@@ -95,7 +95,9 @@ def _keeps_barriers(candidate: Order, base: Order) -> bool:
 
 def _fail(found: Findings, run: Run, note: str, location: str) -> None:
     gate = failure_gate(LABEL, run.spec.nranks, note, location)
-    found.gates.append(replace(gate, rule="order", command=run.command()))
+    found.gates.append(
+        replace(gate, name="ranks still wait for each other", rule="order", command=run.command())
+    )
 
 
 def judge_store(found: Findings, runs: Sequence[Run]) -> None:
@@ -128,7 +130,8 @@ def _judge_function(found: Findings, jobs: Sequence[_Job], key: _Key, base: Func
         if not weakened:
             continue
         job, own = weakened[0]
-        is_broken = not is_renamed and _only_synchronizes(base) and _still_waits(weakened)
+        is_same = not is_renamed or own.strings_hash == base.strings_hash != 0
+        is_broken = is_same and _only_synchronizes(base) and _still_waits(weakened)
         if not (is_broken or _still_holds(calls, job.n)):
             continue
         assert own.early_return is not None

@@ -85,6 +85,12 @@ class RunRecord:
         assert failure.error is not None
         return as_sentence(self.run.rules.explain(failure.error))
 
+    def explain_briefly(self, failure: RunResult) -> str:
+        """Return the same without the traceback of an exception that the first words name."""
+        assert failure.error is not None
+        is_named = _has_raised_in_dry_run(failure.error)
+        return as_sentence(failure.error.what) if is_named else self.explain(failure)
+
     def fill(self, evidence: CheckEvidence) -> Self:
         """Add each repeat that all sides have made, and return the record."""
         results = (evidence.results(side, self.run) for side in evidence.sides)
@@ -99,11 +105,11 @@ class RunRecord:
         """
         self.has_base_worked |= bool(self.base) or (base is not None and base.ok)
         if base is not None and _fails_worse(candidate, base):
-            self.cause = (
-                f"The base raises an error of its own instead: {base.error and base.error.what}."
-            )
+            self.cause = f"The base raises an error instead. {self.explain_briefly(base)}"
         elif base is not None and not base.ok and (self.run.is_uneven or self.is_optional):
             self.refusal = self.refusal or base
+        elif base is not None and base.error and candidate.error and base.exit_code != USAGE:
+            self.cause = self.cause or "The base fails at this size, too."
         if not candidate.ok and not self._is_limit_of_emucoll(candidate, base):
             self.failure = self.failure or candidate
             return
@@ -155,10 +161,13 @@ def _fails_worse(candidate: RunResult, base: RunResult) -> bool:
 
 
 def _has_raised(error: RunError) -> bool:
-    """The dry run of an AllGather has one code for all mistakes, but only an exception has this."""
+    return error.code == ErrorCode.RANK_RAISED or _has_raised_in_dry_run(error)
+
+
+def _has_raised_in_dry_run(error: RunError) -> bool:
+    """All mistakes of an AllGather have one code, but only an exception has a traceback."""
     has_traceback = (error.evidence or "").startswith("Traceback")
-    is_in_dry_run = error.code == ErrorCode.WRONG_ALGORITHM and has_traceback
-    return is_in_dry_run or error.code == ErrorCode.RANK_RAISED
+    return error.code == ErrorCode.WRONG_ALGORITHM and has_traceback
 
 
 def is_refused(result: RunResult) -> bool:

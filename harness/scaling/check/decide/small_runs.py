@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import USAGE
-from emucoll.harness.formatting import as_sentence, join_words, name_some, pluralize
+from emucoll.harness.formatting import join_words, name_some, pluralize
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.check.decide.comparisons import cannot_vary, compare_all
 from emucoll.harness.scaling.check.decide.findings import SMALL_RUNS_DONE, Findings
@@ -178,7 +178,7 @@ def note_too_late(found: Findings, records: Sequence[RunRecord]) -> None:
 
 def note_refused_size(found: Findings, record: RunRecord) -> None:
     """Record that a size does not count, because the base fails at it."""
-    assert record.refusal is not None and record.refusal.error is not None
+    assert record.refusal is not None
     found.has_refused_size |= not record.is_optional
     size = pluralize(record.run.spec.nranks, "rank")
     if "--ranks-per-host" in record.run.words:
@@ -186,7 +186,7 @@ def note_refused_size(found: Findings, record: RunRecord) -> None:
     if place := record.run.rules.locate(record.refusal):
         size += f" at {place}"
     who = "Both revisions fail" if record.has_stopped else "The base fails"
-    error = as_sentence(record.refusal.error.what)
+    error = record.explain_briefly(record.refusal)
     found.limits.append(f"{who} with {size}, so that size was not compared. {error}")
 
 

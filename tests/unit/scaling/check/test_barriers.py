@@ -139,7 +139,7 @@ def test_a_generated_change_fails_only_if_it_breaks_the_barrier(seed: int) -> No
 def test_a_failure_names_the_call_the_smallest_job_and_both_ranks() -> None:
     [gate] = judge(COUNTER + CALL + CALL.replace("all", "next"), COUNTER + CALL + CALL).gates
     assert (gate.nranks, gate.rule) == (2, "order") and str(gate.location).endswith("mine.py:12")
-    assert f"rank 0 can leave its call 2 of barrier at {gate.location} before rank 1" in str(
+    assert f"rank 0 can leave its call 2 of barrier from {gate.location} before rank 1" in str(
         gate.note
     )
 
@@ -181,6 +181,13 @@ def test_a_wait_for_a_part_of_the_job_fails_nothing(other: str) -> None:
     for base in (CALL, CALL + other):
         found = judge(COUNTER + base, COUNTER + CALL + other.replace("0.1", "0.2"))
         assert (found.gates, found.limits, found.gaps) == ([], [], [])
+
+
+@pytest.mark.parametrize(("condition", "fails"), [("== size", False), (">= size - 1", True)])
+def test_a_renamed_barrier_is_still_judged(condition: str, fails: bool) -> None:
+    candidate = (COUNTER + CALL).replace("barrier", "sync").replace("== size", condition)
+    found = judge(COUNTER + CALL, candidate)
+    assert (found.has_failed, found.limits) == (fails, [])
 
 
 def test_a_barrier_that_now_waits_through_files_is_not_blamed() -> None:
