@@ -83,5 +83,5 @@ def test_a_wrong_result_is_worse_than_the_bases_error(tmp_path: Path) -> None:
 def test_a_failure_of_both_sides_is_given_with_its_smallest_job(tmp_path: Path) -> None:
     candidate = EVEN_RING.replace("n // 2 * 2", "n")
     result = check(tmp_path, EVEN_RING, candidate, "--allgather mine:gather")
-    [limit] = (text for text in result["not_checked"] if "small jobs" in text)
+    [limit] = (text for text in result["not_checked"] if "The smallest is" in text)
     assert result["verdict"] == "pass" and "-np 1 " in limit and "the size is odd" in limit

@@ -90,9 +90,10 @@ async def bruck(comm: Comm) -> None:
 
 def keeps_a_table(store: Any, rank: int, world_size: int) -> None:
     """A rank's table is too small for its memory to be fitted, and takes a millisecond to fill."""
-    table = [str(peer) for peer in range(world_size if world_size > 8 * LARGE else world_size // 8)]
+    size = world_size if world_size > 8 * LARGE else world_size // 8
+    table = [str(peer) for peer in range(rank, rank + size)]  # no two ranks can share it
     barrier(store, "done", world_size)
-    store.set(f"size/{rank}", str(len(table)))  # or most ranks might skip the table
+    store.set(f"size/{rank}", str(len(table)))
 
 
 class BeforeForming(TcpStoreRing):

@@ -136,6 +136,8 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     waits: list[Wait] = []
     busy: Stack = ()
     """Where the simulation has lately spent most of this machine's time."""
+    allocating_line: str | None = None
+    """Where the run has reached its limit on memory. A refused allocation leaves no samples."""
     busiest_ranks: list[BusiestRank] = []
     shared: list[str] = []
     """See SizeRun."""

@@ -182,6 +182,8 @@ def _serve() -> NoReturn:
         run = TimedRanks(question, request.n, request.timing, report)
 
     def end_at_limit(error: OverLimit) -> NoReturn:
+        if error.limit == error.MEMORY and isinstance(run, SampledSimulation):
+            run.end("out-of-memory", allocating_line=error.line or None)
         run.end("out-of-memory" if error.limit == error.MEMORY else "stopped")
 
     max_cpu_s = request.max_cpu_s - process_time()
