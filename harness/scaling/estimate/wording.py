@@ -40,7 +40,8 @@ def describe_run(trial: Trial, is_expected: bool = True) -> SizeRun:
         # The memory of messages that are under way belongs to no line.
         is_in_emucoll = trial.ending == "out-of-memory" and not trial.computes_at(busy)
         location = location_of(busy[-1]) if busy and not is_in_emucoll else None
-        location = location if busy else trial.allocating_line
+        if trial.allocating_line and 2 * trial.grown_bytes < trial.max_bytes:
+            location = trial.allocating_line  # a single allocation was too large
         run = replace(run, outcome="too-slow", location=location, reason=reason)
         run = replace(run, is_expected=is_expected)
     computing_s: dict[str, float] = defaultdict(float)

@@ -63,6 +63,7 @@ SWITCHES = {
     "nvls": "--no-nvls",
     "charge_cpu": "--charge-cpu",
     "private_files": "--private-files",
+    "barriers": "--barriers",
     "record": "--no-record",
     "exercise": "--exercise",
 }

@@ -129,6 +129,7 @@ def judge(base: str, candidate: str) -> Findings:
             return found
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(10))
 def test_a_generated_change_fails_only_if_it_breaks_the_barrier(seed: int) -> None:
     base, candidate, is_broken = barriers.change(seed)
@@ -176,6 +177,7 @@ def test_a_removed_barrier_passes_and_is_mentioned(base: str, candidate: str) ->
     assert not found.has_failed and "no longer wait" in " ".join(found.limits)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("other", [SUBGROUP, QUORUM, IMPATIENT], ids=["group", "quorum", "timeout"])
 def test_a_wait_for_a_part_of_the_job_fails_nothing(other: str) -> None:
     for base in (CALL, CALL + other):
