@@ -156,6 +156,11 @@ class Workload(ABC):
         return [name.partition(":")[0] for name in names if name and is_path(name)]
 
     @property
+    def has_users_calls(self) -> bool:
+        """Whether the user's own program or formation calls the store and the network."""
+        return self.makes_own_calls or is_path(self.spec.formation)
+
+    @property
     def source_file(self) -> Path | None:
         """The user's file that the ranks run without importing it."""
         return None

@@ -140,7 +140,8 @@ def test_endless_allocation_is_stopped_at_its_line(
 ) -> None:
     ended = emucoll(*command.split(), "--json", cwd=folder, env=LIMIT)
     assert ended.exit_code == 4
-    assert line_of(function) in ended.out.decode() and "0.6 GiB of memory" in ended.out.decode()
+    limit = "614.4 MiB" if command.startswith("project") else "0.6 GiB"
+    assert line_of(function) in ended.out.decode() and f"{limit} of memory" in ended.out.decode()
 
 
 @pytest.mark.parametrize(

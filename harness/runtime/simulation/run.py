@@ -49,7 +49,6 @@ from emucoll.harness.spec.profiles.loader import bundled_names
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
-from emucoll.loading import is_path
 from emucoll.plans.revisions import FIRST_LOOP_COSTS_S, FIRST_REVISION
 
 MIN_BYTES_PER_RANK = 2048
@@ -71,7 +70,7 @@ def check_virtual_options(spec: Spec) -> None:
         raise UsageError(f"--barriers needs a job of 2 to {MAX_RANKS} ranks.")
     if spec.barriers and spec.inject:
         raise UsageError("--barriers cannot be combined with --inject.")
-    if spec.barriers and spec.program is None and not is_path(spec.formation):
+    if spec.barriers and not workload_of(spec).has_users_calls:
         raise UsageError("--barriers needs --program, or a --formation of your own.")
     # Imported here, since it needs click, which the workers of a projection do without.
     from emucoll.harness.spec.options.run import flags_needing_world
@@ -247,9 +246,7 @@ def _warn_of_late_faults(spec: Spec, result: RunResult) -> list[RunWarning]:
 
 def describe_store(simulator: VirtualRun) -> StoreContent | None:
     """Return what the user's program or formation has left in the store."""
-    spec = simulator.spec
-    has_users_calls = workload_of(spec).makes_own_calls or is_path(spec.formation)
-    if simulator.store is None or not has_users_calls:
+    if simulator.store is None or not workload_of(simulator.spec).has_users_calls:
         return None
     keys, keys_hash, values_hash = simulator.store.state.content_hashes()
     return StoreContent(keys=keys, keys_hash=keys_hash, values_hash=values_hash)

@@ -17,7 +17,7 @@ from emucoll.harness.spec.options.parameters import PARAM, fold_parameters
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.script import MAX_RANKS
 from emucoll.harness.spec.workloads import workload_type
-from emucoll.loading import is_path, look_in_working_folder
+from emucoll.loading import look_in_working_folder
 
 WORKLOAD_OPTIONS = [
     Option("--program MODULE:FUNCTION", "Check this program with the default gates."),
@@ -175,7 +175,7 @@ def default_check(options: Mapping[str, object]) -> CheckSpec:
     if spec.start_skew is not None and not any(run.spec.start_skew for run in runs):
         raise UsageError(f"--start-skew does not apply to --{named[0]} with these sizes")
     spec = replace(spec, runs=runs, gates=small.gates, repeat=small.repeat, profile=small.profile)
-    spec = replace(spec, compares_barriers="program" in given or is_path(runs[0].spec.formation))
+    spec = replace(spec, compares_barriers=runs[0].workload.has_users_calls)
     if not has_target:
         return spec
     spec = replace(spec, demands_target=spec.demands_target or rules.promises_target)
