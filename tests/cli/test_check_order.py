@@ -38,6 +38,7 @@ def torch_path() -> str:
         pytest.skip(str(error))
 
 
+@pytest.mark.full
 def test_a_broken_barrier_fails_with_a_command_that_shows_it(tmp_path: Path) -> None:
     base = barriers.change(0).base
     result = check(tmp_path, base, base.replace("{step}", ""), "--program mine:main")

@@ -175,7 +175,8 @@ def default_check(options: Mapping[str, object]) -> CheckSpec:
     if spec.start_skew is not None and not any(run.spec.start_skew for run in runs):
         raise UsageError(f"--start-skew does not apply to --{named[0]} with these sizes")
     spec = replace(spec, runs=runs, gates=small.gates, repeat=small.repeat, profile=small.profile)
-    spec = replace(spec, compares_barriers=runs[0].workload.has_users_calls)
+    has_barriers = workload.supports("barriers") and runs[0].workload.has_users_calls
+    spec = replace(spec, compares_barriers=has_barriers)
     if not has_target:
         return spec
     spec = replace(spec, demands_target=spec.demands_target or rules.promises_target)
