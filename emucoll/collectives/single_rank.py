@@ -3,12 +3,13 @@
 Other ranks run only as far as this one needs their messages. In a tree or in Bruck's algorithm,
 that is little more than its own work. In a ring it would be half of the whole job. But there every
 rank does the same as its neighbour, with all numbers shifted by one. A rank can therefore receive
-its own messages, shifted, in place of its neighbour's. The same holds for a ring of hosts, if all
-ranks of one host run. If the ranks do not behave so, they wait in vain or lack blocks at the end,
-and the run starts again without that shortcut.
+its own messages, shifted, in place of its neighbour's. The same holds for a ring of hosts or of
+larger groups, if all ranks of one group run. If the ranks do not behave so, they wait in vain or
+lack blocks at the end, and the run starts again without that shortcut.
 """
 
-from collections import defaultdict, deque
+import math
+from collections import Counter, defaultdict, deque
 from collections.abc import Coroutine, Generator
 from contextlib import suppress
 from types import coroutine
@@ -19,6 +20,9 @@ from emucoll.collectives.comm import NO_BLOCKS, Comm
 from emucoll.collectives.coroutine import CoroutineAllGather
 from emucoll.errors import LocalProtocolError
 from emucoll.hosts import HostMap
+
+_RING_STEPS = 3
+"""A tree has two messages from one peer at most, which are on its way up and down."""
 
 
 class TurnObserver(Protocol):
@@ -42,14 +46,30 @@ def run_single_rank(
 ) -> None:
     """Run `rank` to its end. Raises LocalProtocolError, and whatever the AllGather raises."""
     host_size = len(HostMap(nranks, allgather.ranks_per_host).beside(rank))
-    for period in sorted({1, host_size}):
-        if nranks % period == 0:
-            # The shortcut may feed the function blocks that it rightly does not expect.
-            with suppress(Exception):
-                _Run(allgather, rank, nranks, period, observer).run()
-                return
-            observer.forget_rank(rank)
-    _Run(allgather, rank, nranks, nranks, observer).run()
+
+    def works_with(period: int) -> bool:
+        # The shortcut may feed the function blocks that it rightly does not expect.
+        with suppress(Exception):
+            _Run(allgather, rank, nranks, period, observer).run()
+            return True
+        observer.forget_rank(rank)
+        return False
+
+    if any(nranks % period == 0 and works_with(period) for period in sorted({1, host_size})):
+        return
+    try:
+        _Run(allgather, rank, nranks, nranks, observer, ring_beyond=host_size).run()
+    except _RingFound as ring:
+        observer.forget_rank(rank)
+        if not works_with(ring.period):
+            _Run(allgather, rank, nranks, nranks, observer).run()
+
+
+class _RingFound(BaseException):
+    """The rank has received repeatedly from one that is `period` away."""
+
+    def __init__(self, period: int) -> None:
+        self.period = period
 
 
 @coroutine
@@ -77,6 +97,8 @@ class _Comm(Comm):
         if peer is not None:
             self._run.deliver(self.rank, peer, blocks)
         self.waits_for = source
+        if source is not None and self.rank == self._run.rank:
+            self._run.note_source(source)
         # Another rank pauses after each call, since its message may be all that is needed of it.
         if self.is_blocked or self.rank != self._run.rank:
             await _pause()
@@ -97,7 +119,10 @@ class _Run:
         nranks: int,
         period: int,
         observer: TurnObserver,
+        ring_beyond: float = math.inf,
     ) -> None:
+        """The attempt ends at a ring of groups that are larger than `ring_beyond`."""
+        self._ring_beyond, self._receives = ring_beyond, Counter[int]()
         self.allgather, self.rank, self.nranks = allgather, rank, nranks
         self._period, self._observer = period, observer
         self._comms: dict[int, _Comm] = {}
@@ -108,6 +133,14 @@ class _Run:
         if number not in self._comms:
             self._comms[number] = _Comm(number, self)
         return self._comms[number]
+
+    def note_source(self, source: int) -> None:
+        """Note whom the rank waits for. Raises _RingFound."""
+        self._receives[source] += 1
+        distance = min((source - self.rank) % self.nranks, (self.rank - source) % self.nranks)
+        is_ring = self._receives[source] == _RING_STEPS and distance > self._ring_beyond
+        if is_ring and self.nranks % distance == 0:
+            raise _RingFound(distance)
 
     def deliver(self, sender: int, peer: int, blocks: Blocks) -> None:
         """Give a message to the rank that stands for `peer`, as that rank would have got it."""

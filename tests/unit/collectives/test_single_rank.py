@@ -126,3 +126,24 @@ def test_a_deadlock_and_missing_blocks_are_errors() -> None:
         run_alone(receives_first, 3, 16)
     with pytest.raises(LocalProtocolError, match="without all blocks"):
         run_alone(stops_early, 3, 16)
+
+
+async def ring_of_pods(comm: Comm) -> None:
+    leaders, pod = range(0, comm.nranks, 32), comm.rank // 32
+    if comm.rank != leaders[pod]:
+        await comm.sendrecv(leaders[pod], comm.rank)
+        return
+    members = range(comm.rank + 1, comm.rank + 32)
+    for rank in members:
+        await comm.recv(rank)
+    newest = comm.have
+    for _ in leaders[1:]:
+        newest = await comm.sendrecv(leaders[(pod + 1) % len(leaders)], newest, leaders[pod - 1])
+    for rank in members:
+        await comm.send(rank, comm.have)
+
+
+def test_a_ring_of_groups_runs_only_a_few_groups() -> None:
+    record = run_alone(ring_of_pods, 64, 512)
+    assert len(record.calls) <= 3 * 32 and len(record.received) == 31 + 15
+    assert record.received[-1] == (32, Blocks([range(96, 128)]))
