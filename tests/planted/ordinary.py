@@ -103,7 +103,7 @@ def agreement(seed: str, folder: Path, target: int = 8192, budget: str = "6s") -
         gates["target.waiting_s"] + gates["target.computation_s"],
     ]
     if kind != "program":
-        _, projected = emucoll(folder, "project", "-np", target, *code, *alone, "--no-advice")
+        _, projected = emucoll(folder, "project", "-np", target, *code, "--no-advice")
         totals_s.append(projected["plans"][0]["total_s"])
     assert all(totals_s), totals_s
     spread = max(totals_s) / min(totals_s)
