@@ -87,24 +87,26 @@ def agreement(seed: str, folder: Path, target: int = 8192, budget: str = "6s") -
     commit(folder := folder / "repository", {"mine.py": source})
     write(folder, {"mine.py": source.replace("scratch", "result")})
     code = f"--{kind}", "mine:design", "--budget", budget
-    alone = ("--allgather", "none") if kind == "formation" else ()
+    # A projection adds the default AllGather to a formation, but a profile and a check do not.
+    both = ("--allgather", "none,ring-pipelined") if kind == "formation" else ()
 
     _, swept = emucoll(
-        folder, "sweep", "-np", 16, "--target", target, *code, *alone, "--out", "../s"
+        folder, "sweep", "-np", 16, "--target", target, *code, *both, "--out", "../s"
     )
+    swept_s = sorted(row["seconds"] for row in swept["ranking"])
     _, profiled = emucoll(folder, "profile", "--target", target, *code)
     _, checked = emucoll(folder, "check", "--base", "main", "--target", target, *code)
     gates = {
         gate["metric"]: gate["candidate"] for gate in checked["gates"] if gate["nranks"] == target
     }
     totals_s = [
-        swept["ranking"][0]["seconds"],
+        swept_s[0],
         profiled["total_at_target_s"],
         gates["target.waiting_s"] + gates["target.computation_s"],
     ]
     if kind != "program":
         _, projected = emucoll(folder, "project", "-np", target, *code, "--no-advice")
-        totals_s.append(projected["plans"][0]["total_s"])
+        totals_s.append(projected["plans"][0]["total_s"] / swept_s[-1] * swept_s[0])
     assert all(totals_s), totals_s
     spread = max(totals_s) / min(totals_s)
     return {
