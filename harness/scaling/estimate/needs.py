@@ -129,7 +129,9 @@ def _sampled_rank_seconds(computed: Mapping[int, BusiestRank]) -> dict[int, floa
 
 def predict_rank_s(runs: Sequence[Trial], line: Line, n: int) -> float:
     """Return how long the busiest of `n` ranks will compute at a line."""
-    *earlier, (largest, last_s) = rank_seconds(runs, line).items()
+    if not (by_size := rank_seconds(runs, line)):
+        return 0.0  # only a timing has seen the line, and too briefly in each rank
+    *earlier, (largest, last_s) = by_size.items()
     power = exponent_between(*earlier[-1], largest, last_s) if earlier else 1.0
     return last_s * float((n / largest) ** min(max(0.0, power), _MAX_POWER))
 

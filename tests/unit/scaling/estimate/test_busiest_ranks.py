@@ -8,9 +8,10 @@ from emucoll.harness.scaling.estimate.child.longest_chain import (
     longest_chain,
 )
 from emucoll.harness.scaling.estimate.child.samplers import find_busiest_ranks
+from emucoll.harness.scaling.estimate.needs import predict_rank_s
 from emucoll.harness.scaling.estimate.next_trial import _ranks_to_time
 from emucoll.harness.scaling.estimate.recording.users_lines import Line
-from emucoll.harness.scaling.estimate.trial import BusiestRank
+from emucoll.harness.scaling.estimate.trial import BusiestRank, Trial
 
 HELPER, FIRST_CALL, SECOND_CALL = (Line("mine.py", number, "main") for number in (3, 10, 20))
 
@@ -55,3 +56,9 @@ def test_computations_add_up_only_along_messages(bystander_s: float, ranks: list
     ]
     assert [computed.rank for computed in longest_chain(script, computations)] == ranks
     assert longest_chain(script, []) == []
+
+
+def test_a_line_that_was_timed_only_briefly_in_each_rank_is_predicted_to_be_brief() -> None:
+    brief = BusiestRank((HELPER,), 0, 0.004, is_alone=False, all_ranks_s=2.0, ranks=500)
+    timing = Trial(n=512, ending="stopped", kind="timing", busiest_ranks=[brief])
+    assert predict_rank_s([timing], HELPER, 8192) == 0.0
