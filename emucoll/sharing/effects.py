@@ -213,7 +213,7 @@ class Inputs:
         return None
 
     def _add_function(self, function: Any, owner: object = MISSING) -> None:
-        """Of the object that a method is bound to, only what the method reads counts."""
+        """Add what a function reads. For a method, that is only a part of its `owner`."""
         code, source = function.__code__, SOURCES[function.__code__.co_filename]
         enclosing: dict[str, object] = dict.fromkeys(code.co_freevars, MISSING)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):

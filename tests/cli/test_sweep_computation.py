@@ -1,6 +1,7 @@
 """What a design computes counts in a sweep, also if the target is too slow to run."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -67,14 +68,18 @@ def test_a_slow_formation_and_a_slow_allgather_are_extrapolated_with_their_line(
         assert "at own.py:5" in slow["unfinished"]
 
 
+def rank_programs(emucoll: Commands, folder: Path, programs: str, budget: str) -> Any:
+    (folder / "own.py").write_text(PROGRAMS)
+    flags = "-np", 8, "--world", "virtual", "--target", 4096, "--budget", budget, "--json"
+    return emucoll("sweep", *flags, "--program", programs, cwd=folder).document["ranking"]
+
+
 @pytest.mark.ci
 def test_the_program_with_fewer_requests_loses_by_its_computation(
     emucoll: Commands, tmp_path: Path
 ) -> None:
-    (tmp_path / "own.py").write_text(PROGRAMS)
-    flags = "-np", 8, "--world", "virtual", "--target", 4096, "--budget", "20s", "--json"
-    designs = "--program", "own:heavy,own:lean"
-    lean, heavy = emucoll("sweep", *flags, *designs, cwd=tmp_path).document["ranking"]
+    programs = "own:heavy,own:lean"
+    lean, heavy = rank_programs(emucoll, tmp_path, programs, budget="20s")
     assert (lean["of"], lean["faster_than"]) == ("own:lean", ["own:heavy"])
     assert heavy["extrapolated_from"] and heavy["computing_s"] > heavy["seconds"] / 2
 
@@ -83,10 +88,8 @@ def test_the_program_with_fewer_requests_loses_by_its_computation(
 def test_a_design_is_ranked_beside_one_that_never_ends_and_one_that_fails(
     emucoll: Commands, tmp_path: Path
 ) -> None:
-    (tmp_path / "own.py").write_text(PROGRAMS)
-    flags = "-np", 8, "--world", "virtual", "--target", 4096, "--budget", "10s", "--json"
-    designs = "--program", "own:endless,own:lean,own:fails_at_target"
-    lean, endless, failing = emucoll("sweep", *flags, *designs, cwd=tmp_path).document["ranking"]
+    programs = "own:endless,own:lean,own:fails_at_target"
+    lean, endless, failing = rank_programs(emucoll, tmp_path, programs, budget="10s")
     assert lean["of"] == "own:lean" and lean["seconds"]
     assert (endless["seconds"], endless["failure"]) == (None, None)
     assert "own.py:12" in endless["unfinished"] or "own.py:13" in endless["unfinished"]

@@ -110,7 +110,7 @@ def rank_seconds(runs: Sequence[Trial], line: Line) -> dict[int, float]:
 
 
 def _sampled_rank_seconds(computed: Mapping[int, BusiestRank]) -> dict[int, float]:
-    """Where a single rank has too few samples, all ranks together show how its time grows."""
+    """Return one rank's time by size. If it has too few samples, use those of all ranks."""
     if not computed:
         return {}
     largest, last = max(computed), computed[max(computed)]
