@@ -11,11 +11,13 @@ import sys
 from collections import defaultdict
 from collections.abc import Generator, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from emucoll.sharing.reuse import USERS_MODULES
 from tests import parts
 
 # Started in the background, tests inherit that Ctrl-C (a shell's &) or SIGHUP (nohup) is ignored,
@@ -146,6 +148,15 @@ def visible_module(request: pytest.FixtureRequest) -> Iterator[None]:
     """Let runs find the programs and algorithms that the current test module defines."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, request.module.__name__, request.module)
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def forget_users_modules() -> Iterator[None]:
+    """Every job examines all the users' code that its process has loaded. Without this, a test
+    would take longer the more designs the tests before it have written.
+    """
+    with mock.patch.dict(USERS_MODULES):
         yield
 
 
