@@ -8,6 +8,7 @@ it serves. Four more things are recorded:
   its own cause, which so passes on to whatever is then woken through a future or a lock.
 - A request that finds the store busy has waited for that work, but not for the past of whichever
   rank happened to come before it. So its own chain counts up to the beginning of the busy period.
+  Polls fill whatever time there is, so behind one of them it counts up to the request's arrival.
 - A rank that polls has really waited for the rank whose change it finds.
 """
 
@@ -141,11 +142,14 @@ class CallPath(Path):
             if (phase := end.phase) and phase is not self._phases[number]:
                 self._switch(number, phase, cpu.free_at)
 
-    def begin_request(self, end: End) -> None:
+    def begin_request(self, end: End, is_behind_poll: bool) -> None:
         """Record that a server handles the request that has arrived on a connection."""
         server = end.network.number
         cause, last = self._requests.pop(end, None), self._last[server]
         if cause is None or last is None or cause.until <= last.until:
+            return
+        if is_behind_poll:
+            self._last[server] = cause
             return
         # The server's chain ends where it has become busy.
         while (before := cause.before) is not None and before.until >= last.until:
@@ -217,20 +221,23 @@ class _Write(NamedTuple):
 class PolledStoreState(StoreState[Channel]):
     """A store that tells the path when a client repeats a request, and finds its key changed."""
 
-    __slots__ = ("_latest_write", "_path", "_reads", "_writes")
+    __slots__ = ("_has_served_poll", "_latest_write", "_path", "_reads", "_writes")
 
     def watch(self, path: CallPath) -> None:
         """Begin to report to `path`."""
         self._path = path
         self._writes: dict[bytes, _Write] = {}
         self._latest_write = _Write(0.0, None)
+        self._has_served_poll = False
+        """Whether the previous request only repeated a read."""
         self._reads: dict[tuple[Channel, str | None], tuple[Request, float]] = {}
         """The latest request of each client and call that has changed nothing, with its time."""
 
     def handle(self, client: Channel, request: Request) -> bytes:
         """See StoreState."""
         assert isinstance(client, VirtualChannel)
-        self._path.begin_request(client)
+        self._path.begin_request(client, self._has_served_poll)
+        self._has_served_poll = False
         reply, op = StoreState.handle(self, client, request), request[0]  # `super` takes longer
         if op is _WAIT:  # its reply comes when the key is there, so it is never a poll
             return reply
@@ -240,6 +247,7 @@ class PolledStoreState(StoreState[Channel]):
             earlier = self._reads.get(reader := (client, client.phase))
             self._reads[reader] = request, now
             if earlier is not None and earlier[0] == request:
+                self._has_served_poll = True
                 self._follow_writer(client, request, read_at_s=earlier[1])
             is_write = op is _COMPARE_SET and reply[LENGTH_BYTES:] == request.values[1]
         if is_write:

@@ -92,6 +92,24 @@ def main(store, rank, n):
 
 
 @pytest.mark.ci
+def test_polls_that_saturate_the_store_do_not_hide_whom_they_wait_for(tmp_path: Path) -> None:
+    (tmp_path / "busy_store.py").write_text("""\
+import time
+
+def main(store, rank, n):
+    if rank == n // 2:
+        time.sleep(0.2)
+        store.set("index", "built")
+    while not store.check(["index"]):
+        time.sleep(0.002)
+""")
+    with chdir(tmp_path):
+        verdict = profile_with_target(256, program="busy_store:main")[0].verdict
+    assert verdict is not None and verdict.location == "busy_store.py:5"
+    assert verdict.at_target == pytest.approx(0.2, rel=0.02)
+
+
+@pytest.mark.ci
 def test_a_chain_through_a_polled_counter_takes_as_long_as_all_its_work(tmp_path: Path) -> None:
     (tmp_path / "counter_chain.py").write_text("""\
 import time
