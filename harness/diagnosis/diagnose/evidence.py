@@ -8,6 +8,7 @@ from emucoll.harness.diagnosis.diagnose.clock import YEAR_S, find_time
 from emucoll.harness.diagnosis.diagnose.events import Event, EventKind
 from emucoll.harness.diagnosis.diagnose.flight_recorder import MAX_RANKS
 from emucoll.harness.diagnosis.diagnose.schema import SourceLine
+from emucoll.harness.diagnosis.diagnose.stderr.blocked_tasks import BlockedTask
 
 MAX_UNEXPLAINED = 3
 """How many lines with an unexplained error are kept."""
@@ -34,6 +35,8 @@ class Evidence:
         self.host_by_address: dict[str, str] = {}
         self.unexplained: list[SourceLine] = []
         """The first lines that report an error which is no event, or one that was survived."""
+        self.blocked_tasks: list[BlockedTask] = []
+        """They are no events, since they may belong to other jobs."""
         self.failure_notice: SourceLine | None = None
         """A launcher's statement that the job has failed."""
         self.step_termination: SourceLine | None = None

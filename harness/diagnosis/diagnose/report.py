@@ -48,7 +48,8 @@ def finding_statements(result: DiagnoseResult) -> list[Statement]:
     causes = (culprit.cause for culprit in result.culprits[:1] if culprit.cause)
     repeated = (summary.casefold(), *(as_sentence(f": {cause}").casefold() for cause in causes))
     for text in result.evidence:
-        if text not in summary and not text.casefold().endswith(repeated):
+        is_repeat = ". " not in text and text.casefold().endswith(repeated)
+        if text not in summary and not is_repeat:
             statements.append(Statement("evidence", text))
     for line in result.lines[:_MAX_LINES]:
         text = f"{format_place(line)}: {shorten(line.text, _MAX_LINE_CHARACTERS)}"

@@ -33,6 +33,7 @@ RULES: tuple[Callable[[Evidence], Iterator[Finding]], ...] = (
     waits.find_common_wait,
     stops.find_stop,
     crashes.find_lost_peer,
+    waits.find_blocked_task,
 )
 _KIND_ORDER = {kind: number for number, kind in enumerate(Kind)}
 _ENDINGS = (Kind.FAILED, Kind.DIED)

@@ -152,6 +152,24 @@ def find_stalled_ranks(evidence: Evidence) -> Iterator[Finding]:
         yield finding._replace(ranks=frozenset(), subject=None, hosts=())
 
 
+def find_blocked_task(evidence: Evidence) -> Iterator[Finding]:
+    """Suspect the task that the kernel has reported for longest, unless the job has ended."""
+    if not evidence.blocked_tasks or evidence.finish_notice or evidence.has_failed:
+        return
+    task = max(evidence.blocked_tasks, key=lambda task: len(task.lines))
+    subject, place = f"process {task.pid} ({task.name})", task.place or "a system call"
+    yield Finding(
+        Kind.SILENT,
+        frozenset(),
+        UNKNOWN_PHASE,
+        f"The kernel reports {subject} {len(task.lines)} times, until the end of its log",
+        advice=f"Check whether this process belongs to your job, and why {place} does not answer.",
+        cause=f"is blocked in {place}",
+        lines=(task.lines[0], task.lines[-1]),
+        subject=subject,
+    )
+
+
 def find_silent_members(evidence: Evidence) -> Iterator[Finding]:
     """Blame the ranks in the gaps among a subgroup's members that timed out. The groups of a
     parallel layout have evenly spaced ranks, so two members tell the global rank of every other.

@@ -6,6 +6,7 @@ attempt needs a sign that one attempt cannot give.
 """
 
 import re
+from bisect import bisect_left
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
@@ -43,6 +44,8 @@ class Restart(NamedTuple):
     """A process id. If torchrun's final report lists it, torchrun did not restart its ranks."""
     may_be_other_host: bool = False
     """True if the log of another host of the same attempt would begin like this."""
+    ended_process: Hashable = None
+    """The process whose end it follows, if a second end of that process proves it."""
 
 
 class _Failure(NamedTuple):
@@ -115,7 +118,9 @@ class Attempts:
             # Without an error in between, the line is only a copy.
             if previous is not None and previous.line <= self._last_error_line:
                 self.restarts.append(previous)
-            self._last_exits[process] = Restart(line + 1, unless_reported=unreported_pid)
+            self._last_exits[process] = Restart(
+                line + 1, unless_reported=unreported_pid, ended_process=process
+            )
         if unreported_pid is not None and self._failure is not None:
             self._failure = self._failure._replace(unreported_pid=unreported_pid)
 
@@ -205,13 +210,14 @@ class Attempts:
         steps = self._progress.steps
         last_line = max(map(line_number, events), default=0)
         last_line = max(last_line, steps[-1].line if steps else 0, (finish and finish.line) or 0)
-        return [
+        restarts = [
             restart
             for restart in sorted(self.restarts, key=lambda restart: restart.line)
             if restart.line <= last_line
             and restart.unless_reported not in self._reported_pids
             and not (restart.may_be_other_host and _changes_hosts(events, restart.line))
         ]
+        return _merge_exits(restarts, events)
 
     def _note_new_cause(self, rank: int | None) -> None:
         """Begin an attempt if a new cause comes from a rank that has ended, or follows further
@@ -255,6 +261,31 @@ class Attempts:
 def line_number(event: Event) -> int:
     """Return the number of an event's line, or 0 if it has none."""
     return (event.line and event.line.line) or 0
+
+
+def _merge_exits(restarts: Sequence[Restart], events: Sequence[Event]) -> list[Restart]:
+    """Every process that ends twice proves a restart. Of those that prove the same one, keep the
+    last, so that the whole shutdown stays with the attempt that it ends.
+    """
+    errors = (event for event in events if event.kind is not EventKind.STOPPED)
+    error_lines = sorted(line_number(event) for event in errors if event.exit_code is None)
+    merged: list[Restart] = []
+    ended: set[Hashable] = set()
+    for restart in restarts:
+        process = restart.ended_process
+        is_same_shutdown = (
+            merged
+            and None not in (process, merged[-1].ended_process)
+            and process not in ended
+            and bisect_left(error_lines, merged[-1].line) == bisect_left(error_lines, restart.line)
+        )
+        if is_same_shutdown:
+            merged.pop()
+        else:
+            ended.clear()
+        merged.append(restart)
+        ended.add(process)
+    return merged
 
 
 def _is_rewound(before: Step, after: Step) -> bool:

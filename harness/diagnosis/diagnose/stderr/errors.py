@@ -89,7 +89,9 @@ _LOOKS_LIKE_ERROR = re.compile(
     r"|panicked at|soft lockup|blocked for more than|Link down|Status: +Failed|\bjob killed"
     r"|\bTest (?:\w+ )?failure|waiting for remainder of ranks"  # nccl-tests; Horovod
 )
-KERNEL_MESSAGE = re.compile(r"NVRM:|amdgpu |kernel:|^\[ *\d+\.\d+\] |Killed process \d|oom-kill:")
+KERNEL_MESSAGE = re.compile(
+    r"NVRM:|amdgpu |kernel:|^\[ *\d+\.\d+\] |Killed process \d|oom-kill:|INFO: task \S+ blocked"
+)
 _QUOTED_RANK = re.compile(r"\(RANK (?P<rank>\d{1,7})\)")
 """Matches how PyTorch's checkpoints mark the traceback of another rank."""
 _RAY_TASK = re.compile(

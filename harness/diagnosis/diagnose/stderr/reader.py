@@ -8,6 +8,7 @@ from emucoll.harness.diagnosis.diagnose.events import Event
 from emucoll.harness.diagnosis.diagnose.evidence import Evidence
 from emucoll.harness.diagnosis.diagnose.schema import FileKind, SourceLine
 from emucoll.harness.diagnosis.diagnose.stderr.attempts import START_WORDS, Attempts, line_number
+from emucoll.harness.diagnosis.diagnose.stderr.blocked_tasks import BlockedTaskReader
 from emucoll.harness.diagnosis.diagnose.stderr.errors import KERNEL_MESSAGE, ErrorReader
 from emucoll.harness.diagnosis.diagnose.stderr.exits import assign_hosts_of_launchers, explain_exits
 from emucoll.harness.diagnosis.diagnose.stderr.file_events import FileEvents
@@ -83,6 +84,7 @@ class StderrReader:
         self._launcher = LauncherReader(self._events, self._attempts, self._progress)
         self._errors = ErrorReader(self._events, self._progress, signatures)
         self._store = StoreReader(self._events, evidence)
+        self._blocked_tasks = BlockedTaskReader(name)
         self._last_line = 0
         self.kind: FileKind = "other"
         """What the lines so far show the file to be."""
@@ -99,6 +101,7 @@ class StderrReader:
             # A message may stand at the end, behind a progress bar or another unfinished line.
             head = 0 if "%|" in line else _MAX_READ_CHARACTERS // 2
             line = line[:head] + line[head - _MAX_READ_CHARACTERS :]
+        self._blocked_tasks.feed(number, line)
         lowered = line.lower()
         if step := self._progress.feed(number, line, lowered, self._attempts.has_failed):
             self._attempts.note_step(step)
@@ -146,6 +149,7 @@ class StderrReader:
         self._events.assign_hosts(start)
         assign_hosts_of_launchers(events)
         evidence.events += events
+        evidence.blocked_tasks += self._blocked_tasks.still_blocked(self._last_line)
         if (termination := self._launcher.step_termination) and (termination.line or 0) >= start:
             evidence.step_termination = termination
         evidence.ended_processes += self._launcher.count_processes_from(start)

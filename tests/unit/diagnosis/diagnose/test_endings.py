@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from emucoll.harness.diagnosis.diagnose.report import finding_statements
 from tests.unit.diagnosis.diagnose.stderr_lines import (
     blamed,
     completed_inits,
@@ -277,3 +278,25 @@ def test_signs_of_a_finished_job(parts: tuple[str], tmp_path: Path) -> None:
 def test_a_job_that_has_not_finished_is_unknown(parts: tuple[str], tmp_path: Path) -> None:
     result = diagnose_lines(tmp_path, *parts)
     assert (result.ok, result.outcome) == (True, "unknown")
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_each_of_several_steps_that_crash_alike_is_one_attempt(tmp_path: Path, count: int) -> None:
+    def step(number: int) -> list[str]:
+        return [
+            *(traceback(rank, "AssertionError") for rank in range(4)),
+            "srun: error: n2: task 3: Exited with exit code 1",
+            f"srun: Terminating StepId=5.{number}",
+            f"slurmstepd: error: *** STEP 5.{number} ON n1 CANCELLED AT 2027-07-05T18:0{number}:00 "
+            "DUE TO TASK FAILURE ***",
+            "srun: error: n2: task 2: Terminated",
+            "srun: error: n1: tasks 0-1: Terminated",
+        ]
+
+    result = diagnose_lines(tmp_path, *map(step, range(count)))
+    assert blamed(result) == ("crash", [0, 1, 2, 3])
+    shown = (line.text for line in finding_statements(result) if line.label == "evidence")
+    history = [sentence for sentence in shown if "attempt" in sentence]
+    assert len(history) == count - 1
+    assert all("AssertionError" in sentence for sentence in history)
+    assert count == 2 or "restarted 2 times" in history[0]

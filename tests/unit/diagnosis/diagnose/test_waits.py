@@ -219,3 +219,40 @@ def test_only_the_stores_own_rank_has_joined(tmp_path: Path) -> None:
         tmp_path, line, "DistNetworkError: The client socket has timed out after"
     )
     assert (blamed(result), "MASTER_ADDR" in result.next) == (("hang", [1]), True)
+
+
+def blocked(time: str, task: str = "python:51234", module: str = "mmfslinux") -> str:
+    stamp = f"[Thu May  8 {time} 2025]"
+    return (
+        f"{stamp} INFO: task {task} blocked for more than 120 seconds.\n"
+        f"{stamp} Call Trace:\n{stamp}  schedule+0x2d/0x70\n{stamp}  write+0x40/0x90 [{module}]"
+    )
+
+
+@pytest.mark.parametrize(
+    ("module", "place"), [("mmfslinux", "GPFS"), ("ptlrpc", "Lustre"), ("xfs", "module xfs")]
+)
+def test_a_task_that_stays_blocked_is_a_hang(tmp_path: Path, module: str, place: str) -> None:
+    earlier = [blocked(time, "cleanup.sh:4100", "nfs") for time in ("01:00:00", "01:02:03")]
+    lasting = [blocked(time, module=module) for time in ("02:30:10", "02:32:13")]
+    result = diagnose_lines(tmp_path, earlier, lasting)
+    assert result.outcome == "hang" and not result.culprits[0].certain
+    assert result.summary and "51234 (python)" in result.summary and place in result.summary
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        [blocked("02:30:10")],
+        [blocked("02:30:10"), blocked("02:32:13"), "[Thu May  8 03:00:00 2025] eth0: up"],
+    ],
+    ids=["once", "not until the end"],
+)
+def test_a_task_that_has_gone_on_is_no_hang(tmp_path: Path, lines: list[str]) -> None:
+    assert diagnose_lines(tmp_path, lines).outcome == "unknown"
+
+
+def test_a_blocked_task_does_not_hide_the_jobs_own_error(tmp_path: Path) -> None:
+    dmesg = f"{blocked('02:30:10')}\n{blocked('02:32:13')}"
+    result = diagnose_lines(tmp_path, traceback(1, "KeyError: 3"), dmesg=dmesg)
+    assert blamed(result) == ("crash", [1])
