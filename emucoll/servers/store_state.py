@@ -87,6 +87,7 @@ class StoreState(Generic[Client]):
         "_long_reply",
         "_long_value",
         "_queues",
+        "_registrations",
         "_values",
         "_waited_keys",
         "_waiting",
@@ -110,9 +111,11 @@ class StoreState(Generic[Client]):
         self.requests = 0
         """The number of requests handled, of any kind."""
         self.waiters_at_closes = 0
-        """The number of waiting clients, summed over each close of a client that has waited.
-        PyTorch's server goes through all of them then (`clearClientWaitState`).
+        """The registrations, summed over each close of a client that has waited. PyTorch's server
+        goes through all of them then (`clearClientWaitState`).
         """
+        self._registrations = 0
+        """The number of pairs of a client and a key for which it waits."""
         self._have_waited: set[Client] = set()
         self._asked: dict[bytes, int] = {}
         """How many times each key was read or added to. A request for many keys counts for the
@@ -169,10 +172,11 @@ class StoreState(Generic[Client]):
         """Forget the keys for which a client waits. The values that it has written remain."""
         if client in self._have_waited:
             self._have_waited.remove(client)
-            self.waiters_at_closes += len(self._waits)
+            self.waiters_at_closes += self._registrations
         wait = self._waits.pop(client, None)
         if wait is None:
             return
+        self._registrations -= wait.missing + wait.excess
         for key in wait.keys:
             waiters = self._waiting.get(key)
             if waiters is not None and waiters.pop(client, 0) and not waiters:
@@ -219,6 +223,7 @@ class StoreState(Generic[Client]):
             self._have_waited.add(client)
         else:
             self._register_again(client, wait, keys)
+        self._registrations += len(keys)
         waiting = self._waiting
         for key in keys:
             waiters = waiting.get(key)
@@ -268,6 +273,7 @@ class StoreState(Generic[Client]):
         wait = self._waits.get(client)
         if wait is None:  # a call of `wake` has just disconnected it
             return False
+        self._registrations -= times
         before = wait.missing
         wait.missing = missing = before - times
         if missing > 0:

@@ -15,7 +15,7 @@ DIRECT_VARIABLE = "EMUCOLL_DIRECT"
 """Names further folders in which a script changes the real files, separated by colons."""
 _CACHE_VARIABLES = (
     *("HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE", "TORCH_EXTENSIONS_DIR"),
-    *("TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR"),
+    *("TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "HUGGINGFACE_HUB_CACHE", "HF_XET_CACHE"),
 )
 _SETTINGS_SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".env", ".sh")
 _MAX_SETTINGS_BYTES = 1 << 16
@@ -42,9 +42,13 @@ def _caches() -> Iterator[str]:
     hugging_face = variables.get("HF_HOME") or f"{cache}/huggingface"
     yield from (f"{hugging_face}/{name}" for name in ("hub", "datasets", "modules", "xet"))
     yield f"{variables.get('TORCH_HOME') or f'{cache}/torch'}/hub"
-    yield from (f"{cache}/torch_extensions", "~/.triton", f"{cache}/emucoll")
-    with suppress(KeyError, OSError):  # a container's user may have no name
-        yield f"{tempfile.gettempdir()}/torchinductor_{getpass.getuser()}"
+    yield f"{variables.get('TRITON_HOME') or '~'}/.triton"
+    yield from (f"{cache}/torch_extensions", f"{cache}/emucoll")
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):  # a container's user may have no name
+        user = f"uid_{os.getuid()}"
+    yield f"{tempfile.gettempdir()}/torchinductor_{user}"
     yield from filter(None, map(variables.get, _CACHE_VARIABLES))
 
 

@@ -598,3 +598,16 @@ def test_wait_sees_a_deletion_after_other_keys_were_cached(store: Bench) -> None
     store.ask(0, wire.delete_request(first[0]))
     assert store.state.handle(0, wait) == b""
     assert store.wakes(9, wire.set_request(first[0], b"2")) == [0]
+
+
+def test_a_close_scans_each_pair_of_a_waiting_client_and_a_key() -> None:
+    bench = Bench()
+    bench.ask("many", wire.wait_request([b"a", b"b", b"c"]))
+    bench.ask("one", wire.wait_request([b"a"]))
+    bench.ask("other", wire.wait_request([b"d"]))
+    assert bench.wakes("writer", wire.set_request(b"a", b"")) == ["one"]
+    scanned = []
+    for client in ("writer", "one", "many", "other"):
+        bench.state.disconnect(client)
+        scanned.append(bench.state.waiters_at_closes)
+    assert scanned == [0, 3, 3 + 3, 3 + 3 + 1]

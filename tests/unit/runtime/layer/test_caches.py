@@ -8,6 +8,7 @@ import pytest
 
 from emucoll import code_cache
 from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
+from emucoll.harness.runtime.layer.places import cache_folders
 from emucoll.harness.runtime.layer.workspace import DISCARD_VARIABLE
 from tests.namespaces import AS_ORDINARY_USER, WITHOUT_NAMESPACES, require_overlays, with_mounts
 from tests.unit.runtime.layer.folders import contents, make, run, run_command, shell, warnings_of
@@ -209,3 +210,21 @@ def test_emucoll_keeps_the_loops_that_it_compiles_during_a_run(
     (folder := home / ".cache/emucoll").mkdir(parents=True)
     run(shell(f"printf code > {folder}/loop{code_cache.SUFFIX}"))
     assert contents(folder) == {f"loop{code_cache.SUFFIX}": b"code"}
+
+
+@pytest.mark.parametrize(
+    ("variable", "below"),
+    [("HUGGINGFACE_HUB_CACHE", ""), ("HF_XET_CACHE", ""), ("TRITON_HOME", ".triton")],
+)
+def test_a_variable_moves_a_cache(
+    variable: str, below: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(variable, str(tmp_path))
+    assert str((tmp_path / below).resolve()) in cache_folders()
+
+
+def test_a_user_without_a_name_has_inductors_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("LOGNAME", "USER", "LNAME", "USERNAME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(os, "getuid", lambda: 54321)
+    assert any(folder.endswith("/torchinductor_uid_54321") for folder in cache_folders())
