@@ -126,7 +126,9 @@ class Folded(Struct, frozen=True):
 
 
 class Flame(Struct, frozen=True):
-    """A flame graph as `flame_svg` draws it, above pieces of source code with their titles."""
+    """A flame graph as `flame_svg` draws it, above the source code at some locations. The first is
+    shown until the reader chooses a bar.
+    """
 
     svg: str
     sources: Sequence[tuple[str, str]] = ()

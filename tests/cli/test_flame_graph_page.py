@@ -59,3 +59,36 @@ def test_the_graph_is_as_wide_as_the_window(tmp_path: Path, file: str) -> None:
             heights.add(page.evaluate(f"Math.round({top_bar}.height)"))
         assert len(heights) == 1, "the labels would be scaled, instead of getting more room"
         assert page.errors == []
+
+
+def test_a_key_shows_a_bars_time_and_source_on_a_telephone(tmp_path: Path) -> None:
+    result = small_profile(program="examples.slow_startup:main")
+    (tmp_path / "result.json").write_bytes(to_json(result))
+    write_report(str(tmp_path))
+    codes = {finding.location: finding.excerpt for finding in result.findings if finding.excerpt}
+    field = "document.querySelector('.flame input').getBoundingClientRect()"
+    shown = "[...document.querySelectorAll('[data-location]:not([hidden])')]"
+    with browser.browser(tmp_path) as page:
+
+        def press(key: str) -> str:
+            page.ask("Input.dispatchKeyEvent", type="keyDown", key=key)
+            return str(page.evaluate("document.querySelector('.flame .chosen').textContent"))
+
+        page.resize(390, 800)
+        page.ask("Emulation.setFocusEmulationEnabled", enabled=True)
+        page.open(tmp_path / "report.html")
+        assert page.evaluate(f"{field}.width > 100 && {field}.right <= 390")
+        page.evaluate("document.querySelector('.flame input').focus()")
+        assert press("Tab").startswith("the whole job: ")
+        below = press("ArrowDown")
+        assert " s, " in below and not below.startswith("the whole job")
+        assert press("ArrowUp").startswith("the whole job: ")
+
+        bars = page.evaluate("[...document.querySelectorAll('.flame g')].map(g => g.dataset.name)")
+        in_graph = [place for place in codes if any(bar.endswith(f"({place})") for bar in bars)]
+        assert len(in_graph) > 1
+        for place in in_graph:
+            bar = f"""document.querySelector('.flame g[data-name$="({place})"]')"""
+            page.evaluate(f"{bar}.dispatchEvent(new Event('click'))")
+            assert page.evaluate(f"{shown}.map(each => each.dataset.location)") == [place]
+        assert page.errors == []

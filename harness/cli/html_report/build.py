@@ -46,6 +46,7 @@ from emucoll.harness.scaling.gallery.schema import GalleryResult
 from emucoll.harness.scaling.history.store import ENTRY_FILE, History
 from emucoll.harness.scaling.profile.charts import profile_page
 from emucoll.harness.scaling.profile.html_critical_path import (
+    awaited_ranks,
     critical_path_section,
     critical_path_to_show,
     path_phases,
@@ -198,7 +199,7 @@ def _run_page(result: RunResult, saved: _SavedResults, path: list[PathSegment] |
         return report  # it had no workers or servers, so nothing about them is missing
     return report.with_sections(
         flames_section(result, saved.samples, command),
-        ranks_section(result, saved.recording, colours, command),
+        ranks_section(result, saved.recording, colours, command, awaited_ranks(path)),
         path if isinstance(path, Missing) else critical_path_section(result, path, colours),
         servers_section(saved.recording),
         before="counts",

@@ -1,5 +1,5 @@
-"""Draws a tree of calls as an SVG. In a browser, a click zooms into a bar and a field searches the
-names. Without scripts it is still a whole picture, and every bar's tooltip has its whole text.
+"""Draws a tree of calls as an SVG. In a browser, a click or a key chooses a bar, and a field
+searches the names. Without scripts it is still a whole picture, with a tooltip for every bar.
 
 It is drawn here because no maintained package on PyPI draws merged stacks without bringing a
 profiler of its own.
@@ -17,8 +17,8 @@ from emucoll.harness.results.analysis.call_tree import CallTree
 
 _WIDTH_PX = 1200
 """The width without scripts. In a browser, the graph takes all the width that there is."""
-_ROW_PX, _MARGIN_PX, _HEAD_PX, _PADDING_PX = 19, 8, 34, 3
-_SEARCH_PX = 160
+_ROW_PX, _MARGIN_PX, _HEAD_PX, _PADDING_PX = 19, 8, 62, 3
+_SEARCH_PX, _CHOSEN_PX = 160, 40
 _LETTER_PX = 6.7
 _MIN_WIDTH_PX = 0.3
 """The width in pixels below which a bar is left out, together with everything that it called."""
@@ -32,12 +32,16 @@ _STYLE = """
 .flame g { cursor: pointer }
 .flame g rect:hover { stroke: #000000; stroke-width: 1.5 }
 .flame[data-lower-bound] g rect { stroke: #1c2330; stroke-width: 1; stroke-dasharray: 4 3 }
+.flame g:focus { outline: none }
+.flame g:focus-visible rect { stroke: #0b57b7; stroke-width: 3 }
+.flame .chosen { font: 12px ui-monospace, monospace; color: #1c2330; overflow-wrap: anywhere }
 .flame .above { opacity: .55 }
 .flame .match rect { fill: #e879f9 }
 .flame .page { fill: #ffffff; stroke: none }
 .flame input { width: 100%; box-sizing: border-box; font: 13px system-ui, sans-serif }
 @media (prefers-color-scheme: dark) {
 .flame .page { fill: #14171c } .flame .title, .flame .matched { fill: #e6e9ee }
+.flame .chosen { color: #e6e9ee }
 .flame rect { stroke: #14171c } .flame g rect:hover { stroke: #ffffff }
 }
 """
@@ -67,8 +71,8 @@ def flame_svg(
         colour = colours[node] if colours else _colour(name)
         place = left_shares[node], seconds / whole_s, _HEAD_PX + tree.depths[node] * _ROW_PX
         bars.append(_bar(name, tooltip, colour, place))
-    width, height = _WIDTH_PX + 2 * _MARGIN_PX, _HEAD_PX + (max_depth + 1) * _ROW_PX + _MARGIN_PX
-    search_x = _WIDTH_PX - _SEARCH_PX
+    bottom = _HEAD_PX + (max_depth + 1) * _ROW_PX + _PADDING_PX
+    width, height = _WIDTH_PX + 2 * _MARGIN_PX, bottom + _CHOSEN_PX
     bound = ' data-lower-bound=""' if is_lower_bound else ""
     script = files(__package__).joinpath("templates", "flame.js").read_text(encoding="utf-8")
     return (
@@ -79,11 +83,13 @@ def flame_svg(
         f"<style>{_STYLE}</style>\n"
         f'<rect class="page" x="{-_MARGIN_PX}" width="{width}" height="{height}"/>\n'
         f'<text class="title" x="0" y="22">{_escape_text(title)}</text>\n'
-        f'<text class="matched" x="{search_x - _MARGIN_PX}" y="22" text-anchor="end"></text>\n'
-        f'<foreignObject x="{search_x}" y="4" width="{_SEARCH_PX}" height="26">'
+        f'<text class="matched" x="{_SEARCH_PX + _MARGIN_PX}" y="49"></text>\n'
+        f'<foreignObject y="32" width="{_SEARCH_PX}" height="26">'
         '<input xmlns="http://www.w3.org/1999/xhtml" type="search" placeholder="Search" '
         'aria-label="Search the flame graph"/></foreignObject>\n'
-        f"{''.join(bars)}<script>{script}</script>\n</svg>\n"
+        f'<foreignObject y="{bottom}" width="{_WIDTH_PX}" height="{_CHOSEN_PX}">'
+        '<div xmlns="http://www.w3.org/1999/xhtml" class="chosen" aria-live="polite"></div>'
+        f"</foreignObject>\n{''.join(bars)}<script>{script}</script>\n</svg>\n"
     )
 
 

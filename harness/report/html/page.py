@@ -15,6 +15,15 @@ from emucoll.harness.report.model import Chart, Page, Report, Table
 if TYPE_CHECKING:
     from jinja2 import Template
 
+_TITLES = {
+    "flames": "CPU samples of this machine",
+    "target": "the flame graph of the target",
+    "path": "the critical path",
+    "ranks": "all ranks over time",
+    "servers": "servers and workers over time",
+}
+"""What a page calls the sections whose names would not tell a reader what is missing."""
+
 
 def render_html(report: Report | Page) -> str:
     """Return the report as HTML. Raises UsageError if plotly or jinja2 is not installed."""
@@ -30,7 +39,7 @@ def render_html(report: Report | Page) -> str:
     # A page with charts embeds all of plotly.js, nearly 5 MB, so that it needs no network.
     blocks = (block for section in page.sections for block in page_blocks(section.blocks))
     plotly = get_plotlyjs() if any(isinstance(block, Chart) for block in blocks) else None
-    rows = [(note.what, note.why, note.next) for note in page.missing]
+    rows = [(_TITLES.get(note.what, note.what), note.why, note.next) for note in page.missing]
     missing = Table(("section", "why it is missing", "how to get it"), rows, text_columns=3)
     # The template chooses each block's markup by `type_name`.
     return template.render(

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from statistics import median
 
 from emucoll.formation.lookup import LARGE_SHARE_OF_LOOKUP, PROVIDE_ADDRESSES
-from emucoll.harness.formatting import format_bytes, format_duration, pluralize
+from emucoll.harness.formatting import format_bytes, format_duration, join_words, pluralize
 from emucoll.harness.report.common import describe_environment, describe_saving
 from emucoll.harness.report.model import Block, Missing, Report, Section, Statement, labelled
 from emucoll.harness.report.terminal import text_lines
@@ -30,6 +30,7 @@ _MILD_WARNINGS = (
     *("start-window", "saturated-both-ways", "no-barrier"),
     *("backlog_store", "backlog_root", "store-not-kept", "not-compiled"),
 )
+_WAITS_FOR_EMUCOLL = ("admission", *EMUCOLL_ONLY_PHASES)
 _WARNINGS_IN_VERDICT = ("steps",)
 """The warnings that the verdict of a successful run makes needless."""
 
@@ -188,6 +189,13 @@ class RunReporter:
             text = f"A rank spent {time}, or {share} of its time, between the program's calls."
         elif any(part.within == phase.name for part in result.phases):
             text += " That does not include the phases within it."
+        longer = [
+            f"{other.name} ({format_duration(other.mean_s)})"
+            for other in result.phases
+            if other.name in _WAITS_FOR_EMUCOLL and other.mean_s and other.mean_s > phase.mean_s
+        ]
+        if longer:
+            text += f" That leaves out {join_words(longer)}, which only emucoll has."
         return [Statement("longest", text)]
 
     def notes(self) -> Iterator[str]:

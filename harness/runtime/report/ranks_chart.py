@@ -3,6 +3,7 @@ by span, as a Gantt chart.
 """
 
 import base64
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -29,18 +30,23 @@ from emucoll.harness.runtime.report.phase_chart import NO_LARGEST_RUN
 _NO_PHASE_LABEL = "not started, between phases, or done"
 _EXPLANATION = "Each row is a group of ranks. The colour shows the phase that most of them were in."
 _GANTT_CAPTION = "Single ranks, with each phase drawn over the phase that contains it"
+_MAX_AWAITED = 2
 _MIN_SHARE_IN_LEGEND = 0.001
 """The least share of a rank's time from which its phase is wide enough to be seen."""
 
 
 def ranks_section(
-    result: RunResult | None, recording: Recording | None, colours: Colours, command: str
+    result: RunResult | None,
+    recording: Recording | None,
+    colours: Colours,
+    command: str,
+    awaited_ranks: Sequence[int] = (),
 ) -> Section | Missing:
     """Return an HTML report's section about ranks over time: a heat map of all ranks' phases, and a
     Gantt chart of a few notable ranks. If nothing was recorded, return a note that says why.
 
     `result` is None if `emucoll profile` has saved no run. `command` is the command line to suggest
-    for getting a recording.
+    for getting a recording. `awaited_ranks` are those on the critical path, the longest first.
     """
     heatmap = None if recording is None else build_heatmap(recording)
     if recording is None or heatmap is None:
@@ -48,7 +54,7 @@ def ranks_section(
         if result is not None:
             why = f"The run has no recording.npz, because {explain_no_recording(result)}."
         return Missing("ranks", why, f"`{command}` records the ranks if it runs to its end.")
-    names, gantt_rows = recording.names, _notable_ranks(recording)
+    names, gantt_rows = recording.names, _notable_ranks(recording, awaited_ranks)
     visible = _visible_phases(names, heatmap, list(gantt_rows.values()))
     coloured = {name: colours[name] for name in visible if name in colours}
     others = [("other phases", charts.OTHER)] if len(coloured) < len(visible) else []
@@ -65,17 +71,21 @@ def ranks_section(
     return Section("ranks", "All ranks over time", blocks)
 
 
-def _notable_ranks(recording: Recording) -> dict[str, Lane]:
-    """Return the spans of the slowest, the median and the fastest rank and of rank 0, by the label
-    of their row in the Gantt chart. A rank that qualifies twice gets one row.
+def _notable_ranks(recording: Recording, awaited_ranks: Sequence[int]) -> dict[str, Lane]:
+    """Return the spans of some ranks, by the label of their row in the Gantt chart. A rank's own
+    total does not tell who was slow, since one that starts early waits longest.
     """
-    # A start that was delayed on purpose does not make a rank slow.
     ranks, totals_s = rank_totals_s(recording, excluded_phases=(START_SKEW,))
+    named = [("held up the run: ", rank) for rank in awaited_ranks[:_MAX_AWAITED]]
+    named += [
+        ("last to finish: ", int(recording.rank[recording.end.argmax()])),
+        ("median: ", extreme_ranks(ranks, totals_s).get("median", 0)),
+        ("", 0),
+    ]
     labels: dict[int, str] = {}
-    for name, rank in extreme_ranks(ranks, totals_s).items():
-        labels.setdefault(rank, f"{name}: rank {rank:,}")
-    if 0 in ranks:
-        labels.setdefault(0, "rank 0")
+    for name, rank in named:
+        if rank in ranks:
+            labels.setdefault(rank, f"{name}rank {rank:,}")
     return {label: build_lane(recording, rank) for rank, label in labels.items()}
 
 

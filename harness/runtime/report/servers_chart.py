@@ -25,6 +25,9 @@ _CHARTS = (
     ("worker-descriptors", "Open file descriptors of workers", "descriptors"),
 )
 """Each chart's name, caption and counter. The charts of workers are named `worker-…`."""
+_AFTER_FORMATION = "bootstrap.barrier"
+"""A rank enters this phase when it has joined the ring."""
+_MAX_STEPS = 500
 _MAX_SERVERS = 8
 """The most servers in the table; those with the most work are chosen."""
 _ACTIVITY_NAMES = {SERVED[REQUESTS]: "reads of requests"}
@@ -63,13 +66,13 @@ def servers_section(recording: Recording | None) -> Section | Missing:
         }
         if any(len(counter.at_s) for counter in lines.values()):  # a short run has too few samples
             blocks.append(_step_chart(name, caption, lines, until_s))
-    # The counts of ranks are summed over all workers, and share one chart.
-    progress: list[str] = [name for name in ("ranks formed", "ranks done") if name in counters]
-    if sums := {name: _sum_counters(list(counters[name].values())) for name in progress}:
+    if recording.series and len(recording.rank):
+        progress = _count_ranks(recording)
         caption = "Ranks that have joined the ring, and that have finished"
-        if "ranks formed" not in sums:
+        if "ranks formed" not in progress:
             caption = "Ranks that have finished"
-        blocks.append(_step_chart("progress", caption, sums, until_s))
+        until_s = max(until_s, float(recording.end.max()))
+        blocks.append(_step_chart("progress", caption, progress, until_s))
     if recording.served is not None:
         blocks.append(_activity_table(recording.served, recording.names))
     return Section("servers", "Servers and workers over time", blocks)
@@ -102,17 +105,20 @@ def _activity_table(spans: ServerSpans, phase_names: Sequence[str]) -> Table:
     return Table(head, rows, text_columns=3, caption=caption)
 
 
-def _sum_counters(counters: Sequence[Counter]) -> Counter:
-    """Add up counters that were sampled at different times. Each is 0 before its first sample, and
-    keeps its value until the next.
-    """
-    at_s = np.unique(np.concatenate([counter.at_s for counter in counters]))
-    total = np.zeros(len(at_s))
-    for counter in counters:
-        # Find the counter's latest sample at each of the times; -1 before its first.
-        latest = np.searchsorted(counter.at_s, at_s, side="right") - 1
-        total += np.where(latest >= 0, counter.values[np.maximum(latest, 0)], 0.0)
-    return Counter(counters[0].name, counters[0].unit, at_s, total)
+def _count_ranks(recording: Recording) -> dict[str, Counter]:
+    """Return how many ranks had joined the ring and had finished over time, from their spans."""
+    ended_s = np.zeros(recording.rank.max() + 1)
+    np.maximum.at(ended_s, recording.rank, recording.end)
+    times_s = {"ranks done": ended_s[np.unique(recording.rank)]}
+    if _AFTER_FORMATION in recording.names:
+        has_formed = recording.phase == recording.names.index(_AFTER_FORMATION)
+        times_s = {"ranks formed": recording.begin[has_formed], **times_s}
+    counters = {}
+    for name, seconds in times_s.items():
+        counts = np.unique(np.linspace(0, len(seconds), _MAX_STEPS, dtype=int))
+        at_s = np.concatenate(([0.0], np.sort(seconds)))[counts]
+        counters[name] = Counter(name, "ranks", at_s, counts.astype(np.float64))
+    return counters
 
 
 def _step_chart(name: str, caption: str, lines: Mapping[str, Counter], until_s: float) -> Chart:

@@ -2,6 +2,7 @@
 ranks and servers that all others waited for, from the start until the last rank is done.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
@@ -57,6 +58,8 @@ def critical_path_section(
     explanation = (
         "The critical path is the chain of ranks and servers that the last rank waited for."
     )
+    if path[0].phase == "admission":
+        explanation += " Its admission includes the time until the worker first ran the rank."
     phases = _seconds_by(path, _phase)
     legend = [(phase, colours[phase]) for phase in phases if phase in colours]
     if len(legend) < len(phases):
@@ -80,6 +83,12 @@ def path_phases(path: Sequence[PathSegment] | Missing) -> list[str]:
     """Return the phases on the path, the longest first, by the names that their colours have."""
     phases = {} if isinstance(path, Missing) else _seconds_by(path, _phase)
     return [phase for phase in phases if phase != "several"]  # that of merged short segments
+
+
+def awaited_ranks(path: Sequence[PathSegment] | Missing) -> list[int]:
+    """Return the ranks on the path, beginning with the one that has the most time on it."""
+    by_name = {} if isinstance(path, Missing) else _seconds_by(path, lambda segment: segment.who)
+    return [int(match[1]) for name in by_name if (match := re.fullmatch(r"rank (\d+)", name))]
 
 
 def _role(segment: PathSegment) -> str:

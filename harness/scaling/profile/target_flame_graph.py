@@ -84,17 +84,20 @@ def target_section(result: ProfileResult) -> Section | Missing | None:
             return None
         why = "No fit supports a figure for the job's time at the target."
         return Missing("target", why, "Remove the bottleneck, or choose a smaller --target.")
-    blamed = [finding for finding in result.findings if finding.excerpt][:1]
-    sources = [(f"{finding.location}", f"{finding.excerpt}") for finding in blamed]
+    sources = {
+        finding.location: finding.excerpt
+        for finding in result.findings
+        if finding.location and finding.excerpt
+    }
     explanation = (
         "A bar is a part of the one above it: a phase, a function, a line or a cause. Its width is "
-        "its time in the job that the title names. Click on a bar to zoom in, and on the top one "
-        "to zoom out."
+        "its time in the job that the title names. Click on a bar to zoom in and see its time, and "
+        "on the top one to zoom out. The arrow keys and Enter work as well."
     )
     if _has_overlaps(result):
         explanation += " The job is faster than the sum in the top bar."
     legend = Legend([("waiting", WAITING), ("computation", COMPUTATION), ("both", BOTH)])
-    blocks: list[Block] = [Text(explanation, "quiet"), legend, Flame(svg, sources)]
+    blocks: list[Block] = [Text(explanation, "quiet"), legend, Flame(svg, list(sources.items()))]
     return Section("target", "Where the job's time goes", blocks)
 
 

@@ -1,5 +1,6 @@
-// Fits, zooms and searches the flame graph that contains this script. It is XML in a file of its own
-// and HTML in a page, so it avoids the two characters that only one of them would need escaped.
+// Fits, zooms and searches the flame graph that contains this script, and describes the chosen bar.
+// It is XML in a file of its own and HTML in a page, so it avoids the two characters that only one
+// of them would need escaped.
 "use strict";
 (() => {
   const svg = document.currentScript.closest("svg");
@@ -33,11 +34,7 @@
     svg.setAttribute("width", whole);
     svg.viewBox.baseVal.width = whole;
     svg.querySelector(".page").setAttribute("width", whole);
-    const field = svg.querySelector("foreignObject");
-    const fieldLeft = svg.dataset.width - field.getAttribute("width");
-    field.setAttribute("x", fieldLeft);
-    field.style.display = fieldLeft > titleWidth ? "" : "none";
-    svg.querySelector(".matched").setAttribute("x", fieldLeft - margin);
+    svg.querySelector(".chosen").parentNode.setAttribute("width", svg.dataset.width);
     zoom(focus);
   }
 
@@ -55,6 +52,43 @@
       bar.label.setAttribute("x", (left - focus.left) * scale + padding);
       bar.label.textContent = shorten(bar.name, letters);
     }
+  }
+
+  // Returns a bar and those above it, the nearest first. Callers precede their callees in `bars`.
+  function withCallers(bar) {
+    const chain = [bar];
+    for (const other of bars.slice(0, bars.indexOf(bar)).reverse()) {
+      if (chain.at(-1).top > other.top) chain.push(other);
+    }
+    return chain;
+  }
+
+  // Shows a bar's time, and on a page the source of the nearest line that has one.
+  function choose(bar) {
+    for (const other of bars) other.group.setAttribute("tabindex", other === bar ? 0 : -1);
+    svg.querySelector(".chosen").textContent = bar.group.querySelector("title").textContent;
+    const sources = [...(container?.parentElement.querySelectorAll("[data-location]") ?? [])];
+    const sourceOf = ({ name }) => sources.find((one) => name.endsWith(`(${one.dataset.location})`));
+    const shown = bar === bars[0] ? sources[0] : withCallers(bar).map(sourceOf).find(Boolean);
+    for (const source of sources) source.hidden = source !== shown;
+  }
+
+  // The arrows lead to a bar's neighbours, and Enter zooms, so the whole graph is one tab stop.
+  function press(bar, event) {
+    const visible = bars.filter((other) => other.group.style.display !== "none");
+    const row = visible.filter((other) => other.top === bar.top);
+    const following = visible[visible.indexOf(bar) + 1];
+    const next = {
+      ArrowLeft: row[row.indexOf(bar) - 1],
+      ArrowRight: row[row.indexOf(bar) + 1],
+      ArrowUp: withCallers(bar)[1],
+      ArrowDown: following?.top > bar.top ? following : null,
+      Enter: bar,
+    };
+    if (!(event.key in next)) return;
+    event.preventDefault();
+    if (event.key === "Enter") zoom(bar);
+    next[event.key]?.group.focus();
   }
 
   function shorten(name, letters) {
@@ -83,6 +117,14 @@
   if (container) new ResizeObserver(fit).observe(container);
   else addEventListener("resize", fit);
   fit();
-  for (const bar of bars) bar.group.addEventListener("click", () => zoom(bar));
+  for (const bar of bars) {
+    bar.group.setAttribute("tabindex", bar === bars[0] ? 0 : -1);
+    bar.group.addEventListener("focus", () => choose(bar));
+    bar.group.addEventListener("keydown", (event) => press(bar, event));
+    bar.group.addEventListener("click", () => {
+      choose(bar);
+      zoom(bar);
+    });
+  }
   svg.querySelector("input").addEventListener("input", (event) => search(event.target.value));
 })();

@@ -39,7 +39,9 @@
   function entry({ name, marker, line }) {
     const item = document.createElement("li");
     const sign = item.appendChild(document.createElement("i"));
-    sign.style.background = line?.dash === "dash" ? "none" : (line?.color ?? marker?.color);
+    const symbol = { "line-ns-open": "|", "diamond-open": "◇", "x-thin-open": "×" }[marker?.symbol];
+    if (symbol) sign.textContent = symbol;
+    else if (line?.dash !== "dash") sign.style.background = line?.color ?? marker?.color;
     if (line?.dash === "dash") sign.style.border = `2px dashed ${line.color}`;
     const plain = name.replaceAll("&lt;", "<").replaceAll("&gt;", ">").replaceAll("&amp;", "&");
     item.append(plain); // as text: names in a figure are escaped for plotly

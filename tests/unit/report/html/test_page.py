@@ -291,7 +291,7 @@ def test_emucolls_own_barrier_is_no_verdict(tmp_path: Path) -> None:
     write_report(str(run_in(tmp_path, told, recorded=False)))
     text = " ".join(read(tmp_path).words)
     assert "longest phase was bootstrap.ring, with 3 s or 33% of a rank's time" in text
-    assert "Only emucoll has bootstrap.barrier" in text
+    assert "That leaves out bootstrap.barrier (6 s), which only emucoll has" in text
 
 
 @pytest.mark.parametrize(
@@ -335,8 +335,20 @@ def test_rates_and_sums_are_those_of_the_samples(tmp_path: Path) -> None:
     [cpu] = figures["server-cpu"]["data"]
     assert cpu["x"] == [0.0, 0.1, 0.3]
     assert cpu["y"] == pytest.approx([50, 75, 75])
-    [formed] = figures["progress"]["data"]
-    assert (formed["x"], formed["y"]) == ([0.0, 0.1, 0.2, 0.3, 0.3], [0, 0, 30, 50, 50])
+
+
+def test_progress_is_drawn_from_the_times_of_the_ranks(tmp_path: Path) -> None:
+    write_report(str(run_in(tmp_path, whole_run())))
+    [done] = read(tmp_path).figures["progress"]["data"]
+    assert done["y"][:-1] == list(range(51))
+    assert done["x"][1:-1] == pytest.approx([3 + 0.01 * rank for rank in range(50)])
+
+
+def test_the_single_ranks_begin_with_one_that_held_up_the_run(tmp_path: Path) -> None:
+    written = write_report(str(run_in(tmp_path, whole_run())))
+    rows = {row for trace in read(tmp_path).figures["lanes"]["data"] for row in trace["y"]}
+    assert {segment.who for segment in written.critical_path} == {"rank 49"}
+    assert "held up the run: rank 49" in rows
 
 
 def test_flame_widths_are_the_sampled_times(tmp_path: Path) -> None:

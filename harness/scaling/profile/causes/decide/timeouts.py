@@ -45,8 +45,9 @@ def find_long_waits(runs: Sequence[Trial], target: int) -> Iterator[LongWait]:
             continue
         location = location_of(line)
         text = (
-            f"With {target:,} ranks, a wait at {location} takes more than half of its timeout. The "
-            "job would fail there on a cluster that is slower than the simulated one."
+            f"With {target:,} ranks, a wait at {location} takes more than half of its timeout: "
+            f"{format_duration(seconds)} of {format_duration(timeout_s)}. The job would fail there "
+            "on a cluster that is slower than the simulated one."
         )
         what = f"A rank waits for longer than its timeout of {format_duration(timeout_s)}."
         failure = JobFailure(what=what, location=location, is_projected=True)
