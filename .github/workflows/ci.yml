@@ -17,7 +17,7 @@ jobs:
       image: python:3.11-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0  # the gates compare with an earlier commit
       - name: Trust the checkout, which belongs to the runner's user

@@ -48,7 +48,7 @@ def validate(invocation: Invocation, **options: Any) -> Output:
     other runs. It then does those runs and reports the error of each prediction. Checking all
     built-in algorithms takes about 35 minutes on 2 cores, and the machine should be otherwise idle.
 
-    You have to validate your own formation before `emucoll project` accepts it:
+    You can validate your own formation, and give the file to `emucoll project --validation`:
 
         emucoll validate --regime latency-bound --formation mine:Tree \
             --out mine.json

@@ -17,6 +17,7 @@ from emucoll import api
 from emucoll.collectives import ALL_ALLGATHERS
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
+from emucoll.harness import plugin
 from emucoll.harness.plugin import Emucoll
 from emucoll.harness.scaling.check import run as check_run
 from emucoll.harness.scaling.check.schema import GATE_BY_RULE, CheckResult, GateResult
@@ -178,6 +179,7 @@ def judged(monkeypatch: pytest.MonkeyPatch) -> Callable[..., CheckResult]:
         )
         result = CheckResult(ok=True, verdict=verdict, gates=[gate], base="main")
         monkeypatch.setattr(check_run, "check", lambda *_: result)
+        monkeypatch.setattr(plugin, "_unreported_checks", [])  # not for the summary of these tests
         try:
             return Emucoll().check(allgather=hierarchical, base="main", **options)
         except pytest.skip.Exception as skipped:
