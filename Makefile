@@ -160,12 +160,12 @@ $(VENV)/.created:
 	    echo "'$(PYTHON) -m venv' failed: on Debian and Ubuntu, install python3-venv" >&2; exit 1; }
 	@touch $@
 
-$(VENV)/.installed: pyproject.toml emucoll/former_name.py constraints.txt $(VENV)/.created
+$(VENV)/.installed: pyproject.toml constraints.txt $(VENV)/.created
 	@echo "Installing emucoll into $(VENV)" >&2
 	@$(INSTALL) -e .
 	@touch $@
 
-$(VENV)/.installed-dev: pyproject.toml emucoll/former_name.py constraints.txt $(VENV)/.created
+$(VENV)/.installed-dev: pyproject.toml constraints.txt $(VENV)/.created
 	@echo "Installing emucoll and its development tools into $(VENV)" >&2
 	@$(INSTALL) -e '.[dev]'
 	@touch $@ $(VENV)/.installed

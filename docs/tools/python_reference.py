@@ -14,7 +14,7 @@ INTRODUCTION = """\
 <!-- Generated from docstrings by `make reference`. -->
 
 This page lists what your own code can import from emucoll. The attributes of a result have the \
-same names as the keys in its [JSON](json.md). `harness.api` is another name for `emucoll.api`.
+same names as the keys in its [JSON](json.md).
 """
 SECTIONS: dict[str, dict[str, str]] = {
     "Running emucoll": {

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Generator
 from emucoll.errors import ConnectionClosed
 from emucoll.net.base import Buffer
 from emucoll.net.waits import READY, Pollable, begin_read_wait, wait_writable
+from emucoll.sim.cost import BULK_BYTES, GREETING_BYTES
 from emucoll.sim.path import Piece
 from emucoll.sim.process import SimulatedProcess
 from emucoll.sim.sleep import sleep_until
@@ -121,7 +122,7 @@ class VirtualChannel(Pollable):
         leaves = written
         is_within_host = network.host == peer.network.host
         seconds = costs.byte_s * size
-        if is_within_host and size >= costs.bulk_bytes:
+        if is_within_host and size >= BULK_BYTES:
             seconds = max(costs.byte_within_host_s * size, costs.min_bulk_s)
         if seconds:
             wire = network.wire
@@ -131,7 +132,7 @@ class VirtualChannel(Pollable):
         # A store has a host with a negative number. Its clients wait for the store itself and not
         # for their own links, so the shortcuts that compute its requests need no links.
         is_between_hosts = not is_within_host and network.host >= 0 and peer.network.host >= 0
-        if is_between_hosts and costs.link_byte_s and size >= costs.min_link_bytes:
+        if is_between_hosts and costs.link_byte_s and size > GREETING_BYTES:
             link_s = costs.link_byte_s * size * network.wire.slow
             leaves = max(leaves, network.queue_for_link(link_s))
         arrives = leaves + self.latency_s

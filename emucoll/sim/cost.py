@@ -27,7 +27,6 @@ BULK_BYTES = 256
 """The size from which a write can gain from the bandwidth within a host. It is above the messages
 of the built-in formations, so that these can be computed for all ranks at once.
 """
-_OLDER_THRESHOLD_BYTES = 4096
 GREETING_BYTES = 12
 """Writes of up to this size, such as those that open a connection, never wait for a host's link."""
 
@@ -125,10 +124,6 @@ class Costs:
     The host's processes share that link, which sends their writes in the order of their calls. A
     write has left when both the interface and the link have sent it.
     """
-    has_size_threshold: bool = False
-    """Whether writes below 4 KiB bypass the link, and those from there on have the whole
-    bandwidth within a host. Older baselines were made with this model.
-    """
     contention_s: float = 0.0
     """Extra time of a write or a read on a socket that a collective uses in both directions, which
     share the socket's lock.
@@ -167,19 +162,9 @@ class Costs:
         return self.byte_s if self.intra_host_byte_s is None else self.intra_host_byte_s
 
     @cached_property
-    def min_link_bytes(self) -> int:
-        """The size from which a write to another host queues for the link."""
-        return _OLDER_THRESHOLD_BYTES if self.has_size_threshold else GREETING_BYTES + 1
-
-    @cached_property
-    def bulk_bytes(self) -> int:
-        """The size from which a write within a host has that bandwidth."""
-        return _OLDER_THRESHOLD_BYTES if self.has_size_threshold else BULK_BYTES
-
-    @cached_property
     def min_bulk_s(self) -> float:
         """The least time of a bulk write within a host, which must not beat a shorter write."""
-        return 0.0 if self.has_size_threshold else BULK_BYTES * self.byte_s
+        return BULK_BYTES * self.byte_s
 
 
 LOOPBACK_COSTS = Costs(connect_s=15e-6, accept_s=13e-6, byte_s=0.4e-9)

@@ -27,7 +27,7 @@ from emucoll.collectives.driver import CHUNK_BYTES, PEER_CHUNK_BYTES
 from emucoll.collectives.schedule import Schedule, keeps_connections
 from emucoll.collectives.script import Script
 from emucoll.sim import message_kernels as kernels
-from emucoll.sim.cost import Costs
+from emucoll.sim.cost import BULK_BYTES, GREETING_BYTES, Costs
 from emucoll.sim.event_heap import empty_heap
 from emucoll.sim.kernels import Kernel, one_record, read_only
 from emucoll.sim.script_path import ScriptTimes
@@ -105,7 +105,7 @@ class MessageSimulation:
         self.busy_s: npt.NDArray[np.float64] = ranks["busy_s"]
         """The seconds that each rank's CPU has worked."""
         self._links_free_s = np.zeros(int(hosts.max()) + 1)
-        self._min_link_bytes = costs.min_link_bytes if costs.link_byte_s else math.inf
+        self._min_link_bytes = GREETING_BYTES + 1 if costs.link_byte_s else math.inf
         self._frames, self._jitter = frames, jitter
         self._opening = np.array([HELLO_BYTES, *frames])
         rack_s, handshake_s = costs.intra_rack_latency_s, costs.handshake_latency_s
@@ -122,8 +122,8 @@ class MessageSimulation:
             byte_s=costs.byte_s,
             intra_host_byte_s=costs.byte_within_host_s,
             link_byte_s=costs.link_byte_s,
-            bulk_bytes=costs.bulk_bytes,
-            min_link_bytes=costs.min_link_bytes,
+            bulk_bytes=BULK_BYTES,
+            min_link_bytes=GREETING_BYTES + 1,
             min_bulk_s=costs.min_bulk_s,
             window_bytes=costs.window_bytes,
             write_bytes=PEER_CHUNK_BYTES,

@@ -23,7 +23,7 @@ from emucoll.collectives.rings import HEADER_BYTES, Ring
 from emucoll.collectives.schedule import NEXT, PREV, Exchange, Line, Part, Schedule, both_ways
 from emucoll.errors import UsageError
 from emucoll.sim import round_kernels
-from emucoll.sim.cost import Costs
+from emucoll.sim.cost import BULK_BYTES, GREETING_BYTES, Costs
 from emucoll.sim.kernels import Kernel, one_record
 from emucoll.sim.steady import Band, Hop, band, predict
 
@@ -98,15 +98,14 @@ class Wiring:
         hosts, costs = self._hosts, self._costs
         is_remote = {each: hosts != np.roll(hosts, -each) for each in {*lines, *other_lines}}
         remote_s = local_s = size * costs.byte_s
-        if size >= costs.bulk_bytes:
+        if size >= BULK_BYTES:
             local_s = max(size * costs.byte_within_host_s, costs.min_bulk_s)
         own_s = {each: np.where(is_remote[each], remote_s, local_s) for each in lines}
-        if size < costs.min_link_bytes:
+        if size <= GREETING_BYTES:
             return own_s[line]
         writes_by_host = np.bincount(hosts, weights=sum(is_remote.values()))
         link_s = writes_by_host[hosts] * size * costs.link_byte_s
-        cpu_s = 0.0 if costs.has_size_threshold else costs.send_s
-        excess_s = np.maximum(0.0, link_s - cpu_s - sum(own_s.values()))
+        excess_s = np.maximum(0.0, link_s - costs.send_s - sum(own_s.values()))
         remote_writes = np.maximum(1, sum(is_remote[each] for each in lines))
         stretched_s: Times = own_s[line] + is_remote[line] * excess_s / remote_writes
         return stretched_s

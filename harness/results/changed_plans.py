@@ -1,9 +1,10 @@
-"""Finds results that name the same plan and yet ran different ones."""
+"""Finds results that name the same plan or cluster, and yet come from different ones."""
 
 from collections.abc import Iterable
 
 from emucoll.harness.formatting import join_words, printable
 from emucoll.harness.results.schema import RunResult, RunWarning
+from emucoll.harness.spec.profiles.clusters import CLUSTER_REVISION
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
 from emucoll.plans.revisions import CORRECTIONS, CURRENT_REVISION, FIRST_REVISION
@@ -25,6 +26,15 @@ def corrections_since(revision: int, specs: Iterable[Spec], until: int = CURRENT
     revised_in = {number for spec in specs for number in workload_of(spec).revised_in}
     later = sorted(number for number in revised_in if revision < number <= until)
     return "; ".join(CORRECTIONS[number] for number in later)
+
+
+def is_of_earlier_model(result: RunResult) -> bool:
+    """Return whether the same run would now have another plan, or another model of its cluster."""
+    if result.simulation is not None and result.simulation.cluster_revision < CLUSTER_REVISION:
+        return True
+    if result.spec is None or (revision := revision_of(result)) is None:
+        return False
+    return bool(corrections_since(revision, [result.spec]))
 
 
 def changed_plan_warnings(results: Iterable[RunResult]) -> list[RunWarning]:

@@ -4,13 +4,12 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from emucoll.collectives.rings import RING_BIDIR_HEADERLESS
-from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.plan_file import build_plan, content_of, load_plan
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 from emucoll.harness.spec.workload import Metrics, Workload
 from emucoll.loading import find_allgather, find_formation
-from emucoll.plans.revisions import NCCL_REVISION, NCCLX_REVISION, at_revision
+from emucoll.plans.revisions import NCCL_REVISION, NCCLX_REVISION
 from emucoll.plans.steps import Plan, one_allgather, without_nvls
 
 _ALGORITHM_FIELDS = ("formation", "allgather", "record_bytes")
@@ -51,8 +50,7 @@ class FormationWorkload(Workload):
             formation = find_formation(spec.formation)
             return Plan(name=spec.label, text=spec.label, formation=formation, steps=())
         schedule, formation = find_allgather(spec.allgather), find_formation(spec.formation)
-        plan = one_allgather(formation, schedule, spec.record_bytes, spec.nranks)
-        return at_revision(plan, spec.plan_revision)
+        return one_allgather(formation, schedule, spec.record_bytes, spec.nranks)
 
     @property
     def revised_in(self) -> tuple[int, ...]:
@@ -80,17 +78,8 @@ class PlanWorkload(Workload):
     def load_plan(self) -> Plan:
         spec, content = self.spec, self.spec.plan_file
         plan = load_plan(spec.label) if content is None else build_plan(content, spec.label)
-        plan = at_revision(plan, spec.plan_revision)
         # NVLink multicast (NVLS) needs several ranks on a host.
         return plan if spec.nvls and spec.host_map.most > 1 else without_nvls(plan)
-
-    def check(self) -> None:
-        if self.spec.plan_revision is not None and not self.has_revised_plan:
-            raise UsageError(
-                "--plan-revision does not apply to a plan that is read from a file.",
-                error_code=ErrorCode.UNSUPPORTED_OPTION,
-            )
-        super().check()
 
     def describe(self) -> str:
         return f"the plan {self.spec.plan}"

@@ -17,7 +17,7 @@ from emucoll.plans.steps import Plan
 from emucoll.programs.program import PROGRAM, Program
 
 _REPLACED_FIELDS = (
-    *("plan", "formation", "allgather", "record_bytes", "steps", "channels", "plan_revision"),
+    *("plan", "formation", "allgather", "record_bytes", "steps", "channels"),
     *("groups", "group_init", "group_callers", "group_barrier", "used_groups", "nvls"),
     *("root", "roots", "unique_id", "uid_stagger_rate", "uid_stagger_threshold", "serve"),
     *("start_window", "external_ranks", "restarts", "leave", "library", "real"),

@@ -183,7 +183,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     plan_file: LibraryPlan | None = None
     """If `plan` is a file, the content that the file had when the run started."""
     plan_revision: int | None = None
-    """The revision of emucoll's plans that runs; None: the current one."""
+    """Only in results up to 0.9.0, which could run an earlier revision of emucoll's plans."""
     program: str | None = None
     """`module:function` of the user's own code that the ranks run. Then `formation` is "program",
     and `plan`, `allgather` and `record_bytes` are None.

@@ -23,7 +23,6 @@ RING_METRICS = ("formation_s", "transfers", "rounds", "wrong")
 """The metrics of ring formation and of AllGathers."""
 _ONLY_FOR = {
     "channels": "--plan",
-    "plan_revision": "--plan or --formation",
     "param": "--allgather, --formation or --program",
     "charge_cpu": "--program",
     "invariant": "--program",

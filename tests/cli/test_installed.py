@@ -2,14 +2,13 @@
 
 import re
 import subprocess
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.documented import file_in
 from tests.installed import CHECKOUT, Installed, build_wheel, copy_sources, new_environment
-from tests.repositories import project_file, write
+from tests.repositories import write
 
 pytestmark = pytest.mark.ci
 TAKEN_NAMES = ("harness", "profiles", "tests")
@@ -78,51 +77,6 @@ def test_a_formation_of_a_harness_of_ones_own(
 ) -> None:
     words = ("run", "-np", "64", "--formation", "harness.bootstrap:Mine", "--quiet")
     assert "using the harness.bootstrap:Mine" in installed("emucoll", *words, **variables)
-
-
-def test_programs_may_import_the_interface_by_its_former_name(installed: Installed) -> None:
-    program = """
-import harness.api, harness.cli.main
-from harness import plugin
-import emucoll.harness.api, emucoll.harness.plugin
-
-assert harness.api is emucoll.harness.api and plugin is emucoll.harness.plugin
-assert emucoll.harness.api.__spec__.name == "emucoll.harness.api"
-try:
-    import harness.nonsense
-except ModuleNotFoundError as error:
-    print(error)
-"""
-    (installed.folder.parent / "elsewhere").mkdir(exist_ok=True)
-    elsewhere = installed._replace(folder=installed.folder.parent / "elsewhere")
-    assert elsewhere("python", "-c", program) == "No module named 'harness.nonsense'\n"
-
-
-def test_a_users_own_package_has_no_modules_of_emucolls(installed: Installed) -> None:
-    program = "import harness\ntry: from harness import run\nexcept ImportError: print('none')"
-    assert installed("python", "-c", program) == "none\n"
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("how", ["folder", "folder without __init__", "copy", "path", "hook"])
-def test_a_users_own_harness_is_not_hidden(installed: Installed, tmp_path: Path, how: str) -> None:
-    """It is in the working directory, or installed as a copy, or as an editable project."""
-    files = {"harness/api.py": "OWNER = 'the user'", "harness/__main__.py": "print('started')"}
-    if how != "folder without __init__":
-        files["harness/__init__.py"] = "print('initialized')"
-    write(tmp_path, files | {"pyproject.toml": project_file("harness", finder=how == "hook")})
-    user = installed._replace(folder=tmp_path)
-    with ExitStack() as cleanup:
-        if not how.startswith("folder"):
-            editable = [] if how == "copy" else ["--editable"]
-            installed.install("--no-deps", "--no-build-isolation", *editable, str(tmp_path))
-            cleanup.callback(installed, "python", "-m", "pip", "uninstall", "--yes", "my-boot")
-            user = installed._replace(folder=installed.environment)
-        initialized = "initialized\n" * ("harness/__init__.py" in files)
-        program = "from harness.api import OWNER; print(OWNER)"
-        assert user("python", "-c", program) == f"{initialized}the user\n"
-        assert user("python", "-m", "harness") == f"{initialized}started\n"
-    installed._replace(folder=installed.environment)("python", "-c", "from harness.api import run")
 
 
 def test_a_formation_is_found_in_a_harness_without_init(

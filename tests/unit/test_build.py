@@ -32,12 +32,9 @@ def assert_is_complete(wheel: Path) -> None:
         for name in source_files()
         if name.startswith(("emucoll/", "harness/", "profiles/")) and name not in LINKS
     ]
-    expected[expected.index("emucoll/former_name.py")] = "harness.py"
     with zipfile.ZipFile(wheel) as archive:
         names = [name for name in archive.namelist() if ".dist-info/" not in name]
     assert sorted(names) == sorted(expected)
-    outside = {name for name in names if not name.startswith("emucoll/")}
-    assert outside == {"harness.py"}, "a .pth file would run in every process of the environment"
 
 
 @pytest.mark.ci

@@ -39,7 +39,6 @@ def finish_run(
     run.
     """
     spec = resolved.spec
-    revision = spec.plan_revision or CURRENT_REVISION
     result = RunResult(
         kind="measured",
         spec=spec,
@@ -58,7 +57,7 @@ def finish_run(
         servers=describe_servers(resolved, outcome),
         start_window=placement.window,
         recovery=outcome.recovery,
-        plan_revision=revision if resolved.workload.has_revised_plan else None,
+        plan_revision=CURRENT_REVISION if resolved.workload.has_revised_plan else None,
     )
     times: Times = {}
     if outcome.failure is None:

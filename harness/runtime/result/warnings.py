@@ -5,8 +5,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from emucoll.formation import FORMATIONS
-from emucoll.harness.formatting import as_sentence, join_words, pluralize, printable
-from emucoll.harness.results.changed_plans import corrections_since
+from emucoll.harness.formatting import join_words, pluralize, printable
 from emucoll.harness.results.schema import GLOO_WARNING, NAMES_WARNING, RunWarning
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.rpc.messages import Finished, ServerReport
@@ -93,9 +92,6 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
             "--driver compiled."
         )
         yield "not-compiled", text
-    if spec.plan_revision and (corrections := corrections_since(spec.plan_revision, [spec])):
-        text = f"The plan ran as it was before a correction. {as_sentence(corrections)}"
-        yield "corrected-plan", text
     if gathers and spec.serve == "in-ring-order":
         text = (
             "The ranks were served in ring order, which lets the kernel merge their messages. The "

@@ -40,7 +40,6 @@ from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.faults import LinkFault
 from emucoll.harness.spec.profiles.clusters import (
     CLUSTER_REVISION,
-    WITHOUT_HOST_BANDWIDTHS,
     Setting,
     find_cluster,
     sequential_hosts,
@@ -49,7 +48,6 @@ from emucoll.harness.spec.profiles.loader import bundled_names
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.workloads import workload_of
-from emucoll.plans.revisions import FIRST_LOOP_COSTS_S, FIRST_REVISION
 
 MIN_BYTES_PER_RANK = 2048
 """Less than any simulated rank needs: its task and its state take more before it has started."""
@@ -99,9 +97,6 @@ def prepare(spec: Spec) -> tuple[Resolved, Setting]:
     check_virtual_options(spec)
     assert spec.cluster is not None
     cluster = find_cluster(spec.cluster, spec.nranks)
-    name = spec.cluster.partition(WITHOUT_HOST_BANDWIDTHS)[0]  # an old baseline has both
-    if spec.plan_revision == FIRST_REVISION and name in FIRST_LOOP_COSTS_S:
-        cluster = cluster.with_loop_costs(FIRST_LOOP_COSTS_S[name])
     _check_memory(spec.nranks)  # before anything is built for so many ranks; again with records
     resolved = resolve(spec)
     validate_run(resolved)
@@ -190,7 +185,7 @@ def _warn_of_closes(simulator: VirtualRun) -> Iterator[RunWarning]:
             code="store-closes",
             text=f"PyTorch's store would need about {format_duration(seconds)} more than was "
             "simulated. Whenever a client that has waited closes its connection, that store goes "
-            "through all clients that still wait.",
+            "through every key for which another client still waits.",
         )
 
 

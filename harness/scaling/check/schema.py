@@ -56,6 +56,8 @@ RULES: dict[Rule, str] = {
     "Without --target, a script or a library is excused if its base cannot finish it either.",
     "less-checked": "A check is inconclusive if the candidate lacks a run or a gate that the base "
     "has, or if a part of the change could not be compared.",
+    "outdated-baseline": "A check is inconclusive if a gate needs a value of the baseline that "
+    "emucoll's present model would not give for the same code.",
     "differs-in-processes": "A check is inconclusive if separate processes make other calls than "
     "simulated ranks, or if both revisions fail only as separate processes.",
     "differs-when-large": "A check is inconclusive if the candidate leaves the base's keys and "
@@ -70,6 +72,7 @@ GATE_BY_RULE: dict[Rule, str] = {
     "nothing-compared": "something is compared with the base",
     "unfinished-target": "the candidate finishes the target",
     "less-checked": "the candidate has the runs and gates of the base",
+    "outdated-baseline": "the baseline is of the present model",
     "differs-in-processes": "real processes do what simulated ranks do",
     "differs-when-large": "the change has the same effect in large jobs",
     "unreached-code": "the changed code has run",
@@ -231,9 +234,9 @@ class Baseline(Document, kw_only=True, tag="emucoll.baseline/1"):
     revision: str | None = None
     """The commit that was checked out when the baseline was made."""
     plan_revision: int = FIRST_REVISION
-    """The revision of the built-in plans at that time. Later checks run the same revision."""
+    """The revision of the built-in plans at that time."""
     cluster_revision: int = 1
-    """The revision of the built-in clusters at that time. Later checks run the same revision."""
+    """The revision of the built-in clusters at that time."""
     compared: list[str] = msgspec.field(default_factory=list)
     """The names or patterns of the metrics that the gates compared at that time.
 

@@ -45,7 +45,6 @@ _GROUPS_HELP = (
     "such as `megatron-0.19:tp=8,pp=16`, or a grid such as `tp=8,pp=16,dp=*`. The data parallelism "
     "grows with the number of ranks, so every size must hold whole replicas."
 )
-_CHARGE_CPU_HELP = "This has no effect, since a profile always includes a program's computation."
 _DELAY_HELP = {
     "start_skew": "Start the ranks at different times. `uniform:5s` spreads the starts over 5 "
     "seconds. `normal:2s:500ms` gives a mean and a standard deviation. `ranks:7=20s` delays only "
@@ -125,13 +124,7 @@ PROFILE_OPTIONS: OptionGroups = {
         ),
         *options_of_run("channels", "seed"),
     ],
-    OWN_CODE: [
-        *options_of_run("script", "script_args", "until", "real_ranks", "program", "param"),
-        *(
-            replace(option, help=_CHARGE_CPU_HELP, rare=True)
-            for option in options_of_run("charge_cpu")
-        ),
-    ],
+    OWN_CODE: options_of_run("script", "script_args", "until", "real_ranks", "program", "param"),
     REAL_LIBRARY: [
         Option(
             "--library PATH",

@@ -143,8 +143,6 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The largest job that was simulated with and without this cost."""
     hides: str | None = None
     """The location of a cost that would take this one's place, so that both must be removed."""
-    saves_with_hidden_s: float | None = None
-    """The time that the job would gain without both. Only results up to 0.8.0 have it."""
     kind: Literal["measured", "simulated"]
     """Whether the law was fitted to measured or to simulated amounts."""
     simulated_at_target: bool | None = None

@@ -97,7 +97,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     program: str | None = None
     """`module:function` of the user's own code, which the ranks run in place of a plan."""
     charge_cpu: bool = False
-    """This has no effect, since a profile always includes a program's computation."""
+    """Only in results up to 0.9.0. A profile always includes a program's computation."""
     sample_controller: bool = False
     """Whether emucoll's controller is sampled, too."""
     groups: Layout | None = None
@@ -359,9 +359,7 @@ def check_common_options(spec: ProfileSpec) -> None:
 def refuse_options_of_other_workloads(spec: ProfileSpec) -> None:
     """Raise UsageError for an option that a run of the same workload would refuse."""
     steps = None if spec.steps == STEPS else spec.steps
-    refuse_unsupported(
-        spec.workload, spec.run_options() | {"steps": steps, "charge_cpu": spec.charge_cpu}
-    )
+    refuse_unsupported(spec.workload, spec.run_options() | {"steps": steps})
 
 
 def check_profile(spec: ProfileSpec) -> None:

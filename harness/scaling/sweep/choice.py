@@ -25,7 +25,7 @@ from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.workloads import workload_of
 
-_NOT_PROJECTED = ("steps", "inject", "store", "root", "hop_delay", "restarts", "plan_revision")
+_NOT_PROJECTED = ("steps", "inject", "store", "root", "hop_delay", "restarts")
 """The options that change what the ranks of a run do, and that a projection does not have."""
 
 

@@ -11,7 +11,7 @@ from emucoll.errors import ErrorCode, HarnessError, PreflightRefused, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.progress import Silent
-from emucoll.harness.results.changed_plans import corrections_since
+from emucoll.harness.results.changed_plans import is_of_earlier_model
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.failures import (
     failure_from_exception,
@@ -87,13 +87,18 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
             )
         to_repeat = real_libraries.review_stored(list_points(spec), library)
         notices = inputs.check_stored(list_points(spec))
-        spec, revision_notices = _with_stored_revision(spec, library)
-        notices += revision_notices
         # A point is one run of the sweep. It is in the library once its result is saved.
-        _index_missing_runs(library, [point for point in list_points(spec) if point.id in library])
+        stored = [point for point in list_points(spec) if point.id in library]
+        _index_missing_runs(library, stored)
         missing = [
             point for point in shuffle_points(spec) if point.id not in library or point in to_repeat
         ]
+        if missing and any(is_of_earlier_model(library.load(point.id)) for point in stored):
+            raise UsageError(
+                f"emucoll's model has been corrected since the runs in {spec.out} were made, so "
+                "new runs would not fit them\nChoose another --out. With its original sizes and "
+                "options, the stored sweep is still ranked."
+            )
         try:
             with private_files() as files:
                 _run_all(missing, library, real_libraries, inputs, progress)
@@ -128,32 +133,6 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
         ranking=ranking,
         target=target,
     )
-
-
-def _with_stored_revision(
-    spec: SweepSpec, library: RunLibrary
-) -> tuple[SweepSpec, list[RunWarning]]:
-    """Return the sweep with its plans as they were for the stored runs, so that old and new runs
-    are comparable, and a notice if they have been corrected since.
-    """
-    has_plans = any(workload_of(run_spec).has_revised_plan for run_spec in spec.runs)
-    stored = library.plan_revision() if has_plans else None
-    if stored is None:
-        return spec, []
-    corrections = corrections_since(stored, spec.runs)
-    revision = stored if corrections else None
-    runs = tuple(
-        msgspec.structs.replace(run_spec, plan_revision=revision)
-        if workload_of(run_spec).has_revised_plan
-        else run_spec
-        for run_spec in spec.runs
-    )
-    text = (
-        f"The sweep continues with the plan as it was when {spec.out} was started. The plan has "
-        f"been corrected since: {corrections}. To use the corrected plan, choose another --out."
-    )
-    notices = [RunWarning(code="corrected-plan", text=text)] if corrections else []
-    return msgspec.structs.replace(spec, runs=runs), notices
 
 
 def _index_missing_runs(library: RunLibrary, stored: Sequence[Point]) -> None:
@@ -279,12 +258,12 @@ def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[R
         for warning in result.warnings
         if warning.code in _CODE_WARNINGS
     }.values()
-    if _mixes_cluster_revisions(results):
+    if any(map(is_of_earlier_model, results.values())):
         text = (
-            "Some runs were simulated before the model of clusters was corrected, so their times "
-            "may not fit the others. To repeat them, choose another --out."
+            "The stored runs were made before emucoll's plans or its model of clusters were "
+            "corrected. To repeat them, choose another --out."
         )
-        warnings.append(RunWarning(code="older-cluster", text=text))
+        warnings.append(RunWarning(code="earlier-model", text=text))
     if switch := explain_real_switch(point.spec for point in results):
         warnings.append(RunWarning(code="real-switch", text=switch))
     if unrelated_runs:
@@ -368,12 +347,3 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
         latest = metrics.get(metric, latest._replace(value=0.0))
         by_size.setdefault(result.spec.nranks, []).append(latest.value)
     return fit_metric("", metric, latest.unit, by_size, latest.kind)
-
-
-def _mixes_cluster_revisions(results: Mapping[Point, RunResult]) -> bool:
-    """Return whether a cluster has been corrected between the first runs and the last."""
-    revisions: dict[str, set[int]] = {}
-    for point, result in results.items():
-        if result.simulation is not None and point.spec.cluster is not None:
-            revisions.setdefault(point.spec.cluster, set()).add(result.simulation.cluster_revision)
-    return any(len(seen) > 1 for seen in revisions.values())

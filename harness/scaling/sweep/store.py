@@ -14,7 +14,6 @@ from pathlib import Path
 import msgspec
 
 from emucoll.errors import ErrorCode, UsageError
-from emucoll.harness.results.changed_plans import revision_of
 from emucoll.harness.results.codec import from_json
 from emucoll.harness.results.file_names import RESULT_FILE
 from emucoll.harness.results.schema import RunResult
@@ -93,17 +92,6 @@ class RunLibrary:
             raise UsageError(f"cannot read {path}: {error.strerror}") from None
         except UsageError as error:
             raise UsageError(f"{path}: {error}") from error
-
-    def plan_revision(self) -> int | None:
-        """Return the revision of emucoll's plans with which the stored runs were made; None if no
-        plan has run to its end here.
-        """
-        for run_id in self.ids():
-            # A damaged run is reported by whoever needs its result.
-            with contextlib.suppress(UsageError):
-                if (revision := revision_of(self.load(run_id))) is not None:
-                    return revision
-        return None
 
     # -- the index
 

@@ -51,7 +51,6 @@ from emucoll.harness.spec.workload import Workload, World
 from emucoll.harness.spec.workloads import workload_type
 from emucoll.hosts import RanksPerHost, shortest_form
 from emucoll.loading import look_in_working_folder
-from emucoll.plans.revisions import CURRENT_REVISION
 
 DEFAULTS = Spec(nranks=1)
 """A spec with the default of every option."""
@@ -224,15 +223,6 @@ RUN_OPTIONS: OptionGroups = {
             "rank more CPU time. By default, the plan chooses the number as NCCL does, which "
             "gives 16 on hosts with 8 GPUs.",
             COUNT,
-            rare=True,
-        ),
-        Option(
-            "--plan-revision R",
-            "Use an earlier revision of emucoll's built-in plans or of `ring-bidir-headerless`, to "
-            f"reproduce an old result. Default: {CURRENT_REVISION}, the current revision.",
-            COUNT,
-            in_sweep={"hidden": True},  # a resumed sweep takes that of its stored runs
-            in_sweep_id=False,
             rare=True,
         ),
         Option(

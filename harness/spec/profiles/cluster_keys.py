@@ -126,7 +126,6 @@ KEYS = MAIN_KEYS | {
     "store.client_send": Key("time", "A client's CPU time to send a key of a batch.", "550ns"),
     "store.client_receive": Key("time", "A client's CPU time to receive a batch's value.", "4.3us"),
     **_JOB_KEYS,
-    "model_revision": Key("count", "2 simulates small writes and long batches as 0.8.0 did.", "3"),
     "kernel.syn_retries": Key("count", "How often a lost SYN is sent again: tcp_syn_retries.", "6"),
     "limits.host_memory": Key("size", "The memory of one host, which its ranks share.", "2000GB"),
     "limits.gpu_memory": Key("size", "The memory of one GPU, as CUDA reports it.", "81079MiB"),

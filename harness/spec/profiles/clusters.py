@@ -17,9 +17,7 @@ from emucoll.harness.spec.profiles.loader import (
     Kind,
     Profile,
     Value,
-    bundled_names,
     read_named_profile,
-    split_changes,
 )
 from emucoll.hosts import HostMap, RanksPerHost, host_sizes
 from emucoll.net.retries import RETRY_COUNT, RETRY_SLEEP_S
@@ -59,11 +57,8 @@ _PEER_CONNECT_S = 2e-3
 _BOOL_BY_WORD = {"yes": True, "true": True, "no": False, "false": False}
 _OPTIONAL_KEYS = {name for name, key in KEYS.items() if key.example is not None}
 """The keys that may be missing."""
-WITHOUT_HOST_BANDWIDTHS = "".join(f"+{key}=none" for key in HOST_BANDWIDTHS)
-"""After the name of a built-in cluster, this gives the cluster as it was before it had them."""
 CLUSTER_REVISION = 3
-"""The revision of the built-in clusters and their model. `as_of_revision` has the changes."""
-_SECOND_MODEL = "+model_revision=2"
+"""The revision of the built-in clusters and their model. Times of different ones do not compare."""
 MAX_CONNECT_RETRIES = 100_000
 LINEAR_SYN_RETRIES_SINCE = 6, 5
 """The Linux release since which a SYN is first sent again every second, and no longer only at
@@ -217,16 +212,6 @@ class Cluster:
         stated = self.profile.values.get(VERSION)
         return "" if stated is None else stated.words
 
-    def with_loop_costs(self, loops_s: Mapping[str, float]) -> "Cluster":
-        """Return the cluster with these seconds of an iteration instead of its `[loops]`."""
-        values = self.profile.values
-        kept = {key: value for key, value in values.items() if not key.startswith(LOOPS_PREFIX)}
-        loops = {
-            LOOPS_PREFIX + name: values["cpu.iteration"]._replace(value=seconds)
-            for name, seconds in loops_s.items()
-        }
-        return Cluster(self.profile._replace(values=kept | loops))
-
     def check_room(self, nranks: int, ranks_per_host: RanksPerHost) -> None:
         """Raise UsageError if the cluster's hosts have too few GPUs for `ranks_per_host`, if it has
         too few hosts for `nranks` ranks, or if there are too many ranks to simulate.
@@ -278,7 +263,6 @@ class Cluster:
             is_old_kernel=self.has_old_syn_retries,
         )
         loopback_bandwidth = values.get("network.loopback_bandwidth")
-        is_older = values.get("model_revision", CLUSTER_REVISION) < CLUSTER_REVISION
         return Costs(
             latency_s=values["latency.between_hosts"],
             intra_host_latency_s=values["latency.within_host"],
@@ -291,14 +275,13 @@ class Cluster:
             batch=BatchCosts(
                 parse_s=values["store.parse"],
                 lookup_s=values["store.lookup"],
-                copy_s=0.0 if is_older else values["store.copy"],
+                copy_s=values["store.copy"],
                 client_send_s=values["store.client_send"],
                 client_receive_s=values["store.client_receive"],
             ),
             byte_s=1 / values["network.bandwidth"],
             intra_host_byte_s=None if loopback_bandwidth is None else 1 / loopback_bandwidth,
             link_byte_s=1 / values.get("network.link_bandwidth", math.inf),
-            has_size_threshold=is_older,
             connect_s=values["cpu.connect"],
             accept_s=values["cpu.accept"],
             listen_s=values["cpu.listen"],
@@ -307,28 +290,6 @@ class Cluster:
             syn_give_up_s=syn_give_up_s,
             peer_connect_s=values.get("network.peer_connect", _PEER_CONNECT_S),
         )
-
-
-def as_of_revision(name: str, revision: int) -> str:
-    """Return the name of a cluster with the changes that undo later revisions. Raises UsageError.
-
-    Revision 3 lets small writes use the link, and the store copy the values of a long batch.
-    Revision 2 gave the built-in clusters that link, which files do not inherit, and gave the two
-    smaller ones the store's measured cost, which files do.
-    """
-    if revision >= CLUSTER_REVISION:
-        return name
-    if revision == 2:
-        return name + _SECOND_MODEL
-    changes = WITHOUT_HOST_BANDWIDTHS if split_changes(name)[0] in bundled_names(FOLDER) else ""
-    store_read, added_store_read = (
-        find_cluster(cluster, 1).profile.values.get("cpu.store_read")
-        for cluster in (name, "h100-roce-16k")
-    )
-    # A value includes its source, so the same number from elsewhere is not equal to it.
-    if store_read == added_store_read:
-        changes += "+cpu.store_read=none"
-    return name + changes + _SECOND_MODEL
 
 
 def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:

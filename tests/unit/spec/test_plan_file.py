@@ -162,8 +162,6 @@ def test_a_bad_file_is_refused(tmp_path: Path, old: str, new: str, why: str) -> 
         ("--plan missing.toml", "plan missing.toml: No such file"),
         ("--plan {}+multiroot", "add +multiroot to the file's based_on"),
         ("--plan {} --channels 4", "were measured with 12 channels"),
-        ("--plan {} --plan-revision 1", "does not apply to a plan that is read from a file"),
-        ("--plan ncclx --plan-revision 4", "has the revisions 1 to 3"),
     ],
 )
 def test_options_that_do_not_go_with_a_file(tmp_path: Path, flags: str, why: str) -> None:

@@ -41,7 +41,6 @@ VALUES = {
     "driver": "python",
     "serve": "in-ring-order",
     "allgather": "ring",
-    "plan_revision": "1",
     "real": "all",
     "invariant": "examples.election:agree",
     "real_ranks": "3",
@@ -168,7 +167,7 @@ def test_a_refusal_says_why(kind: str, flags: str, advice: str) -> None:
     ("kind", "flags"),
     [
         ("formation", "--allgather ring --record-bytes 64 --steps 4"),
-        ("plan", "--channels 2 --plan-revision 1 --no-nvls --restarts 1"),
+        ("plan", "--channels 2 --no-nvls --restarts 1"),
         ("program", "--world virtual --cluster ethernet-64 --charge-cpu --start-skew uniform:1s"),
         ("library", "--groups tp=8,dp=2 --no-nvls --launcher slurm --hosts n1,n2"),
         # A default that is spelled out asks for nothing.

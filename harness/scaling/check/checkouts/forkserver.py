@@ -1,8 +1,7 @@
 """The fork server that `forkserver_client` starts by this file's path. It imports a checkout's
 emucoll once, and forks a process for each command that it reads from stdin.
 
-The checkout may be of any revision. So this program imports emucoll's modules only by name, tries
-the names of each layout, and ignores errors that the command itself will report better.
+The checkout may be broken, so this program ignores errors that the command itself reports better.
 """
 
 import ctypes
@@ -13,17 +12,8 @@ import os
 import signal
 import sys
 import tempfile
-from collections.abc import Callable
 from contextlib import suppress
 
-_FORKSERVER_MODULES = (
-    (
-        "emucoll.harness.runtime.processes.forkserver_client",
-        "emucoll.harness.runtime.processes.forkserver",
-    ),
-    ("emucoll.harness.control.forker", "emucoll.harness.control.forking"),  # up to 0.2.0
-)
-"""The modules with `fork_here` and `serve` of the runtime's own fork server, in each layout."""
 _PR_SET_PDEATHSIG = 1
 
 
@@ -40,7 +30,7 @@ def serve() -> None:
     prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     gc.disable()  # imports leave nothing to collect
     _start_worker_forkserver()
-    with suppress(ImportError):  # revisions up to 0.5.0 lack it
+    with suppress(ImportError):
         importlib.import_module("emucoll.torch_checkout").install()
     for module in sys.argv[1:]:
         # This revision may lack the module. A real error is reported by the command that needs it.
@@ -72,15 +62,16 @@ def _start_worker_forkserver() -> None:
     """Fork the runtime's own fork server, which starts the workers and servers of all runs, before
     this process imports modules that those do not need. Only the parent returns from here.
     """
-    # Revisions have these two modules under different names. Use the first pair that exists.
-    for client_module, server_module in _FORKSERVER_MODULES:
-        try:
-            control_socket = importlib.import_module(client_module).fork_here()
-        except (Exception, SystemExit):
-            continue  # in the oldest revisions each run starts Python instead
-        if control_socket is not None:  # this is the child
-            importlib.import_module(server_module).serve(control_socket)
+    try:
+        from emucoll.harness.runtime.processes.forkserver_client import fork_here
+
+        control_socket = fork_here()
+    except (Exception, SystemExit):
         return
+    if control_socket is not None:  # this is the child
+        from emucoll.harness.runtime.processes.forkserver import serve as serve_workers
+
+        serve_workers(control_socket)
 
 
 def _run_command(
@@ -99,18 +90,9 @@ def _run_command(
     sys.path[0] = cwd  # as `python -m` has it
     sys.argv = ["emucoll", *arguments]
     tempfile.tempdir = None  # cached from the server's TMPDIR
-    main = _entry_point()
+    from emucoll.harness.cli.main import main
+
     main()
-
-
-def _entry_point() -> Callable[[], None]:
-    """Return the `main` function of emucoll's command line, in whichever revision is imported."""
-    try:
-        module = importlib.import_module("emucoll.harness.cli.main")
-    except ModuleNotFoundError:  # older revisions have `harness` beside `emucoll`
-        module = importlib.import_module("harness.cli.main")
-    main: Callable[[], None] = module.main
-    return main
 
 
 if __name__ == "__main__":

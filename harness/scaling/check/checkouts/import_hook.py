@@ -21,8 +21,8 @@ from typing import Any, Literal, NamedTuple
 RULES_FILE, LOG_SUFFIX = "rules.json", ".log"
 MARKS_MODULE = "emucoll_line_marks"
 """The name of the copy of `line_marks` beside the hook. There is none if no line is followed."""
-_HOST_MODULES = ("harness.runtime.launch.host", "harness.launch.host")
-"""The module that a launcher runs on each host, in the current layout and in that up to 0.2.0."""
+_HOST_MODULE = "emucoll.harness.runtime.launch.host"
+"""The module that a launcher runs on each host."""
 VERSION_MODULES = ("_version", "__version__", "version")
 """The names of the modules into which build tools write a package's version number. Such a file is
 generated and not in git, so a checkout that lacks it may load the working tree's or the installed
@@ -300,7 +300,7 @@ def _install(folder: str) -> None:
             log("loaded", name, file)
     # If a launcher started this process on a host, log that: the check verifies that every host had
     # the hook.
-    if any(argument.endswith(_HOST_MODULES) for argument in sys.orig_argv):
+    if _HOST_MODULE in sys.orig_argv:
         log("host", str(os.getpid()), os.uname().nodename)
     # An editable installation or PYTHONPATH may have put folders of the working tree on sys.path.
     # Put the checkout's corresponding folder before each of them.

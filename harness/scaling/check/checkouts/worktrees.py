@@ -70,9 +70,6 @@ _PRELOADED = (
     "emucoll.harness.cli.main",
     "importlib.resources.readers",
     "tomllib",
-    # The same two in revisions up to 0.2.0.
-    "emucoll.harness.run.loopback",
-    "emucoll.harness.run.virtual",
 )
 """Modules that nearly every run imports. They are imported once for all runs."""
 _PRELOADED_WITHOUT_WORKERS = (*_PRELOADED[:2], "emucoll.harness.runtime.library.run")

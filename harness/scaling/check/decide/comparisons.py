@@ -36,6 +36,7 @@ from emucoll.harness.scaling.check.decide.scripts import (
     keep_spread_calls,
     remove_varying_lines,
 )
+from emucoll.harness.scaling.check.decide.stored_base import why_outdated
 from emucoll.harness.scaling.check.evidence import Request
 from emucoll.harness.scaling.check.schema import UNSEEN_WORK, GateResult, Rule
 from emucoll.harness.scaling.check.spec import CheckSpec, Gate
@@ -301,12 +302,14 @@ def _has_base(found: Findings, gate: Gate, metric: str, group: Sequence[RunRecor
     """
     if any(record.base_failure for record in group):
         return False  # these runs get a warning of their own
+    baseline = found.evidence.baseline
+    if baseline is not None and (why := why_outdated(baseline, group[0], metric)):
+        found.gaps.append(("outdated-baseline", why))
+        return False
     if _counts_as_zero(found, metric, group) or all(metric in record.base[0] for record in group):
         return True
     # A stored baseline's measured values were dropped on purpose unless --force was given.
-    needs_force = (
-        gate.kind == "time" and found.evidence.baseline is not None and not found.evidence.force
-    )
+    needs_force = gate.kind == "time" and baseline is not None and not found.evidence.force
     skipped = found.unpaired_metrics if needs_force else found.missing_in_base
     skipped.append(f"{metric} of {group[0].series}")
     return False

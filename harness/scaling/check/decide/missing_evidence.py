@@ -59,6 +59,7 @@ def _gaps_in_runs(found: Findings) -> Iterator[tuple[Rule, str]]:
     lacks_runs = any(record.base_failure for record in found.records)
     needs_base = lacks_runs or all(gate.needs_base for gate in found.spec.gates)
     has_skipped_all = needs_base and found.left_out and not found.has_compared
+    has_skipped_all = has_skipped_all and "outdated-baseline" not in dict(found.gaps)
     if has_skipped_all or (change is not None and change.runs_only_driver):
         yield "nothing-compared", "Every gate that needs a base was skipped."
     # A design that has gained a parameter is no new code, so it may have got worse unseen.

@@ -1,6 +1,5 @@
 """Decides which of the small runs a check needs, and what it means if one of them fails."""
 
-import re
 from collections.abc import Sequence
 from operator import attrgetter
 
@@ -32,11 +31,6 @@ _MISSING_FEATURE_CODES = {
     ErrorCode.UNKNOWN_PARAMETER,
 }
 """The errors of a revision that is not broken, but lacks something that a run names."""
-_MISSING_FEATURE_TEXT = re.compile(
-    r"no (formation|AllGather|plan|cluster) is called|there is no module |has no (?!attribute)"
-    r"|No such option"
-)
-"""Matches the same errors in emucoll 0.3.0 and earlier, which have no codes."""
 _MAX_CALLERS = 4
 _NOT_AVAILABLE = (ErrorCode.CANNOT_IMPERSONATE, ErrorCode.UNSUPPORTED_OPTION)
 """The errors of a default run that says nothing about the code, since it cannot be made with it."""
@@ -262,6 +256,4 @@ def lacks_feature(failed_run: RunResult) -> bool:
     """
     error = failed_run.error
     assert error is not None
-    if error.code is None:
-        return _MISSING_FEATURE_TEXT.search(error.what) is not None
     return error.code in _MISSING_FEATURE_CODES

@@ -2,15 +2,12 @@
 
 from collections.abc import Sequence
 
-import msgspec
-
 from emucoll.errors import UsageError
 from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.scaling.check.decide.records import RunRecord
 from emucoll.harness.scaling.check.schema import Baseline
-from emucoll.harness.scaling.check.spec import CheckSpec, Run
-from emucoll.harness.spec.profiles.clusters import CLUSTER_REVISION, as_of_revision
-from emucoll.loading import is_path
+from emucoll.harness.scaling.check.spec import CheckSpec
+from emucoll.harness.spec.profiles.clusters import CLUSTER_REVISION
 
 
 def compared_metrics(spec: CheckSpec) -> list[str]:
@@ -19,16 +16,15 @@ def compared_metrics(spec: CheckSpec) -> list[str]:
     return list(dict.fromkeys(names))
 
 
-def older_cluster(baseline: Baseline, run: Run) -> str | None:
-    """Return the run's cluster as it was when the baseline was made; None if it is unchanged."""
-    name = run.spec.cluster
-    if name is None or baseline.cluster_revision == CLUSTER_REVISION:
-        return None
-    older = as_of_revision(name, baseline.cluster_revision)
-    if baseline.cluster_revision == 1 and is_path(run.spec.formation):
-        # The keys of its batches took no time then.
-        older += "+store.parse=0s+store.lookup=0s"
-    return older
+def why_outdated(baseline: Baseline, record: RunRecord, metric: str) -> str | None:
+    """Return why a baseline's value of a metric would differ even if the code were the same."""
+    if corrections := corrections_since(baseline.plan_revision, [record.run.spec]):
+        return f"The plan has been corrected since the baseline was made: {corrections}."
+    value = record.candidate[0].get(metric)
+    is_simulated_time = record.run.is_simulated and value is not None and value.unit == "s"
+    if is_simulated_time and baseline.cluster_revision < CLUSTER_REVISION:
+        return "The simulated times of the baseline come from an earlier model of the cluster."
+    return None
 
 
 def load_as_base(
@@ -54,11 +50,6 @@ def load_as_base(
         stored = stored_run.metrics
         record.calls.base.extend(stored_run.calls)
         record.script_lines.base.extend(stored_run.script_lines)
-        if corrections_since(baseline.plan_revision, [record.run.spec]):
-            words = (*record.run.words, "--plan-revision", str(baseline.plan_revision))
-            record.run = msgspec.structs.replace(record.run, words=words)
-        if cluster := older_cluster(baseline, record.run):
-            record.run = record.run.with_options("--cluster", cluster)
         if not force and not record.run.is_simulated:
             # Keep only the counts. All repeats of a metric are of the same kind.
             stored = {name: values for name, values in stored.items() if values[0].kind == "exact"}

@@ -4,7 +4,6 @@ from collections.abc import Collection
 
 from emucoll.harness.formatting import join_words, pluralize
 from emucoll.harness.results.analysis.growth import MIN_SIZES
-from emucoll.harness.results.changed_plans import corrections_since
 from emucoll.harness.results.environment import environment_differences, read_environment
 from emucoll.harness.results.files import (
     FILES_CHANGED,
@@ -19,7 +18,6 @@ from emucoll.harness.scaling.check.checkouts.worktrees import count_changed_file
 from emucoll.harness.scaling.check.collect.collector import Collector
 from emucoll.harness.scaling.check.decide.comparisons import select_runs
 from emucoll.harness.scaling.check.decide.findings import Findings
-from emucoll.harness.scaling.check.decide.stored_base import older_cluster
 from emucoll.harness.scaling.check.schema import LoadedFiles
 from emucoll.harness.spec.series import explain_real_switch
 
@@ -86,28 +84,15 @@ def _about_code(found: Findings, runs: Collector, shared: Collection[str]) -> di
 
 def _about_baseline(found: Findings) -> dict[str, str]:
     """Return the warnings about what has changed since a stored baseline, by their codes."""
-    spec, baseline = found.spec, found.evidence.baseline
-    if baseline is None:
+    if (baseline := found.evidence.baseline) is None:
         return {}
     texts = {}
-    update = f"`emucoll check {spec.file} --update`"
     # The baseline's machine matters only if --force has its measured values compared.
     baseline_machine = baseline.environment if found.evidence.force else None
     if differences := environment_differences(baseline_machine, read_environment(LOOP)):
         texts["other-machine"] = (
             f"The baseline was made on a different machine ({', '.join(differences)}). Its "
             "measured values are compared anyway, because of --force."
-        )
-    if corrections := corrections_since(baseline.plan_revision, [run.spec for run in spec.runs]):
-        texts["corrected-plan"] = (
-            "The plan ran as it was when the baseline was made. It has been corrected since: "
-            f"{corrections}. To use the corrected plan, run {update}."
-        )
-    if any(older_cluster(baseline, run) for run in spec.runs):
-        texts["older-cluster"] = (
-            "The cluster was simulated as it was when the baseline was made. The model now has a "
-            "link that a host's ranks share, and more of the store's costs. To include these, run "
-            f"{update}."
         )
     return texts
 

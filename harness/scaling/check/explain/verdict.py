@@ -73,6 +73,11 @@ _MISSING_EVIDENCE = {
         ErrorCode.UNDECIDED,
         "Test that part in another way. To merge the change without it, add --inconclusive pass.",
     ),
+    GATE_BY_RULE["outdated-baseline"]: _Missing(
+        "The baseline was made with an earlier model of emucoll's.",
+        ErrorCode.UNDECIDED,
+        "On your main branch, run the same check with --update, and commit the new baseline.",
+    ),
     GATE_BY_RULE["differs-in-processes"]: _Missing(
         "Real processes do not behave as the simulated ranks do.",
         ErrorCode.UNDECIDED,

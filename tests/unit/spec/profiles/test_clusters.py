@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.profiles.clusters import as_of_revision, find_cluster
+from emucoll.harness.spec.profiles.clusters import find_cluster
 from tests.cli.command import CHECKOUT
 
 KNOWN = (CHECKOUT / "profiles" / "clusters" / "ethernet-64.toml").read_text()
@@ -46,21 +46,3 @@ def test_every_built_in_cluster_has_the_measured_cost_of_the_store(name: str) ->
     """PyTorch's store took 75 to 89 us of CPU time for each rank of such a formation."""
     costs = find_cluster(name, 1).costs()
     assert 75e-6 <= costs.accept_s + 3 * (costs.store_read_s + costs.send_s) <= 89e-6
-
-
-@pytest.mark.parametrize(
-    ("content", "store_read_s"),
-    [
-        ('extends = "h100-roce-16k"', None),
-        ('extends = "ethernet-64"', None),
-        ('extends = "h100-roce-98k"', 18e-6),
-        ('extends = "h100-roce-16k"\ncpu.store_read = "18us"', 18e-6),
-    ],
-)
-def test_a_file_loses_only_an_added_cost_in_the_first_revision(
-    tmp_path: Path, content: str, store_read_s: float | None
-) -> None:
-    (file := tmp_path / "mine.toml").write_text(content)
-    assert find_cluster(str(file), 1).costs().store_read_s == pytest.approx(18e-6)
-    older = find_cluster(as_of_revision(str(file), 1), 1)
-    assert older.costs().store_read_s == pytest.approx(store_read_s)
