@@ -30,7 +30,7 @@ def test_a_stored_sweep_is_ranked_again_but_gets_no_new_runs(tmp_path: Path) -> 
 
     larger = in_process(*resume, "-np", "16,32,64", cwd=stored)
     assert larger.exit_code == 2
-    assert "Choose another --out" in larger.document["error"]["next"]
+    assert "new runs would not fit them" in larger.document["error"]["what"]
     assert stored_runs() == runs
 
 

@@ -112,17 +112,11 @@ def test_results_of_other_releases_open_without_a_known_code() -> None:
     [
         ("unknown-formation", "in any words", True),
         ("import-failed", "importing it failed: ValueError: the table has no rows", False),
-        # Releases without codes wrote these sentences.
-        (None, "no formation is called 'tree': (there are: nccl-root, tcpstore)", True),
-        (None, "No such option: --program", True),
-        (None, "importing it failed: AttributeError: 'int' object has no attribute 'x'", False),
     ],
 )
 def test_check_tells_a_missing_feature_from_a_broken_base(
-    code: str | None, what: str, is_lacking: bool
+    code: str, what: str, is_lacking: bool
 ) -> None:
     document = json.loads(to_json(failure_result(what)))
-    del document["error"]["code"]
-    if code is not None:
-        document["error"]["code"] = code
+    document["error"]["code"] = code
     assert lacks_feature(from_json(json.dumps(document).encode())) is is_lacking

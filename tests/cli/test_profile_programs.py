@@ -54,7 +54,6 @@ def test_a_program_with_real_sockets_is_answered_from_sockets_alone(emucoll: Com
     [
         ((*program("stagger"), "--steps", 4), "--steps does not apply to a run with --program"),
         ((*program("stagger"), "--plan", "ncclx"), "--plan does not apply to a run with --program"),
-        (("--charge-cpu",), "It needs --program"),
     ],
 )
 def test_options_that_do_not_go_together_are_refused(

@@ -198,14 +198,14 @@ def test_a_sweep_of_an_earlier_release_resumes_with_a_warning(
     shutil.copytree(RELEASED / release / "sweep-own", project / "kept")
     (project / "cluster.toml").write_text('extends = "ethernet-64"\n')
     before = stored_files(project / "kept" / "runs")
-    command = *SWEEP.split(), "--formation", "own:Backward", "--allgather", "ring", "-np", "4,5"
+    command = *SWEEP.split(), "--formation", "own:Backward", "--allgather", "ring", "-np", "4"
     resumed = emucoll(*command, cwd=project)
     assert resumed.exit_code == 0
-    assert list(resumed.warnings) == ["inputs-not-compared", "older-cluster"]
+    assert list(resumed.warnings) == ["inputs-not-compared", "earlier-model"]
     assert "cluster.toml and own.py" in resumed.warnings["inputs-not-compared"]
     assert "1 saved run," in resumed.warnings["inputs-not-compared"]
-    assert before.items() <= stored_files(project / "kept" / "runs").items()
-    assert len(list(project.glob("kept/runs/*"))) == 2
+    assert emucoll(*command, "-np", "4,5", cwd=project).exit_code == 2
+    assert stored_files(project / "kept" / "runs") == before
     # The run that was added does know its files.
     append(project / "own.py")
     assert emucoll(*command, cwd=project).error["code"] == "input-changed"

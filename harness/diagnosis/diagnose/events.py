@@ -69,6 +69,16 @@ class Headcount(NamedTuple):
     expected: int
 
 
+class BlockedTask(msgspec.Struct):
+    """A task that the kernel has reported as blocked in a system call."""
+
+    name: str
+    pid: int
+    lines: list[SourceLine]
+    place: str | None = None
+    """The file system or the driver in its call trace."""
+
+
 class Event(msgspec.Struct, gc=False, kw_only=True):
     """One thing that happened to a rank. Many messages name only a process or a host; `rank` is
     filled in later if another source knows it.

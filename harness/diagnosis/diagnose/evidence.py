@@ -5,10 +5,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 from emucoll.harness.diagnosis.diagnose.clock import YEAR_S, find_time
-from emucoll.harness.diagnosis.diagnose.events import Event, EventKind
+from emucoll.harness.diagnosis.diagnose.events import BlockedTask, Event, EventKind
 from emucoll.harness.diagnosis.diagnose.flight_recorder import MAX_RANKS
 from emucoll.harness.diagnosis.diagnose.schema import SourceLine
-from emucoll.harness.diagnosis.diagnose.stderr.blocked_tasks import BlockedTask
 
 MAX_UNEXPLAINED = 3
 """How many lines with an unexplained error are kept."""

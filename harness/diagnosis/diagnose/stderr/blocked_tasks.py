@@ -5,9 +5,9 @@ is common on a busy file system, so only a task that is reported again and again
 """
 
 import re
-from dataclasses import dataclass
 
 from emucoll.harness.diagnosis.diagnose.clock import find_time
+from emucoll.harness.diagnosis.diagnose.events import BlockedTask
 from emucoll.harness.diagnosis.diagnose.schema import SourceLine
 
 _REPORT = re.compile(r"task (?P<name>\S{1,64}):(?P<pid>\d{1,9}) blocked for more than \d+ seconds")
@@ -22,17 +22,6 @@ _MAX_REPORT_LINES = 60
 """The length of a report with its call trace."""
 _MAX_SILENCE_S = 300.0
 """A task that has not been reported for longer has gone on."""
-
-
-@dataclass
-class BlockedTask:
-    """A task that the kernel has reported."""
-
-    name: str
-    pid: int
-    lines: list[SourceLine]
-    place: str | None = None
-    """The file system or the driver in its call trace."""
 
 
 class BlockedTaskReader:

@@ -90,9 +90,7 @@ def _run_command(
     sys.path[0] = cwd  # as `python -m` has it
     sys.argv = ["emucoll", *arguments]
     tempfile.tempdir = None  # cached from the server's TMPDIR
-    from emucoll.harness.cli.main import main
-
-    main()
+    importlib.import_module("emucoll.harness.cli.main").main()
 
 
 if __name__ == "__main__":

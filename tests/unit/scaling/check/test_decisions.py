@@ -61,6 +61,7 @@ CASES = {
     "allgather-fix-of-copying": ("pass", "bound"),
     "file-wrong-ring": ("fail", "works"),
     "file-baseline": ("fail", "bound"),
+    "file-outdated-baseline": ("inconclusive", "outdated-baseline"),
     "script-prose": ("pass", "job-unchanged"),
     "script-seed-overflow": ("fail", "works"),
     "script-every-rank": ("fail", "bound"),

@@ -24,7 +24,7 @@ def test_every_option_sets_a_field_of_the_spec_or_of_its_launch() -> None:
     names = {option.name for option in RUN_OPTIONS_BY_KEY.values()} - set(launch.OPTIONS)
     names.remove("param")  # it becomes part of the names of the designs
     derived = {"launch", "intra_host_delay_s", "group_layout", "plan_file", "skips_engine"}
-    assert names | derived | {"unshared_globals"} == set(Spec.__struct_fields__)
+    assert names | derived | {"unshared_globals", "plan_revision"} == set(Spec.__struct_fields__)
 
 
 @pytest.mark.parametrize(
