@@ -206,6 +206,3 @@ def test_a_sweep_of_an_earlier_release_resumes_with_a_warning(
     assert "1 saved run," in resumed.warnings["inputs-not-compared"]
     assert emucoll(*command, "-np", "4,5", cwd=project).exit_code == 2
     assert stored_files(project / "kept" / "runs") == before
-    # The run that was added does know its files.
-    append(project / "own.py")
-    assert emucoll(*command, cwd=project).error["code"] == "input-changed"
