@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 from emucoll.api import project
-from emucoll.collectives import Comm
 from emucoll.harness.runtime.simulation.tasks import Task, Times
 from emucoll.harness.scaling.estimate.projection.first_parts import question_of
 from emucoll.harness.scaling.estimate.projection.phases import times_of
@@ -21,37 +20,11 @@ from emucoll.harness.scaling.project.options import parse_project_spec
 from emucoll.harness.scaling.project.tasks import make_task
 from emucoll.harness.scaling.project.verdict import verdict
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
+from tests.planted.extrapolated import lists_its_blocks
 
 CLUSTER = "h100-roce-16k"
-ALTERNATING = f"{__name__}:alternating"
-
-
-async def alternating(comm: Comm) -> None:
-    """Ranks exchange blocks with their two neighbours in turn, in n/2 steps. n has to be even."""
-    n, r = comm.nranks, comm.rank
-    first, second = ((r + 1) % n, (r - 1) % n)[:: 1 if r % 2 == 0 else -1]
-    await comm.sendrecv(first, comm.have)
-    latest = comm.have
-    for step in range(1, n // 2):
-        latest = await comm.sendrecv(second if step % 2 else first, latest)
-
-
-async def bruck(comm: Comm) -> None:
-    n, rank, distance = comm.nranks, comm.rank, 1
-    while distance < n:
-        blocks = comm.wrap(range(rank, rank + min(distance, n - distance)))
-        await comm.sendrecv((rank - distance) % n, blocks, (rank + distance) % n)
-        distance *= 2
-
-
-async def star(comm: Comm) -> None:
-    if comm.rank:
-        await comm.sendrecv(0, comm.have)
-        return
-    for other in range(1, comm.nranks):
-        await comm.recv(other)
-    for other in range(1, comm.nranks):
-        await comm.send(other, comm.have)
+DESIGNS = "tests.planted.extrapolated"
+ALTERNATING = f"{DESIGNS}:alternating"
 
 
 def task_of(n: int, cluster: Cluster | None = None, **options: object) -> Task:
@@ -87,7 +60,7 @@ def test_no_extrapolation_is_quicker_than_the_bytes_of_a_rank_or_a_host_allow(se
     generator, n = random.Random(seed), 16_384
     name = ("bruck", "star")[seed % 2]
     record_bytes = round(2 ** generator.uniform(3, 13))
-    task = task_of(n, allgather=f"{__name__}:{name}", record_bytes=record_bytes)
+    task = task_of(n, allgather=f"{DESIGNS}:{name}", record_bytes=record_bytes)
     times, costs = extrapolate(task, generator.choice([128, 256, 512])), task.setting.costs
     # Each rank has to get all other records, and each host those of all other hosts. In a star,
     # one rank sends them all.
@@ -101,13 +74,13 @@ def test_no_extrapolation_is_quicker_than_the_bytes_of_a_rank_or_a_host_allow(se
     "design",
     [
         pytest.param(
-            {"allgather": f"{__name__}:bruck", "record_bytes": 65536}, marks=pytest.mark.ci
+            {"allgather": f"{DESIGNS}:bruck", "record_bytes": 65536}, marks=pytest.mark.ci
         ),
-        pytest.param({"allgather": f"{__name__}:star"}, marks=pytest.mark.full),
+        pytest.param({"allgather": f"{DESIGNS}:star"}, marks=pytest.mark.full),
         pytest.param({"allgather": ALTERNATING}, marks=pytest.mark.full),
         pytest.param({"formation": "examples.tree:Tree"}, marks=pytest.mark.full),
         pytest.param(
-            {"formation": "host-leaders", "allgather": f"{__name__}:bruck"}, marks=pytest.mark.full
+            {"formation": "host-leaders", "allgather": f"{DESIGNS}:bruck"}, marks=pytest.mark.full
         ),
     ],
     ids=lambda design: "-".join(str(value).rpartition(":")[2] for value in design.values()),
@@ -149,15 +122,8 @@ def test_allgathers_are_compared_by_their_own_times() -> None:
     assert "times as fast as" in next(s.text for s in verdict(result) if s.label == "gather")
 
 
-async def lists_its_blocks(comm: Comm) -> None:
-    n, rank = comm.nranks, comm.rank
-    for distance in (2**power for power in reversed(range((n - 1).bit_length()))):
-        blocks = [(rank + offset) % n for offset in range(0, n - distance, 2 * distance)]
-        await comm.sendrecv((rank - distance) % n, blocks, (rank + distance) % n)
-
-
 def test_a_long_list_of_blocks_gets_its_range_suggested() -> None:
-    allgather = f"{__name__}:lists_its_blocks"
+    allgather = f"{DESIGNS}:lists_its_blocks"
     result = project(
         np=16_384, allgather=allgather, cluster=CLUSTER, draws=0, advice=False, budget="5s"
     )
