@@ -153,8 +153,8 @@ clean:
 	find emucoll harness profiles tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(VENV)/.created:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	    echo "emucoll needs Python 3.11 or newer, and '$(PYTHON)' is not: try make PYTHON=python3.12" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || { \
+	    echo "emucoll needs Python 3.14 or newer, and '$(PYTHON)' is not: try make PYTHON=python3.14" >&2; exit 1; }
 	@echo "Creating $(VENV)" >&2
 	@$(PYTHON) -m venv --clear $(VENV) || { \
 	    echo "'$(PYTHON) -m venv' failed: on Debian and Ubuntu, install python3-venv" >&2; exit 1; }

@@ -28,7 +28,7 @@ class _Wait:
 
 
 _WAIT = _Wait()
-_comms: list["_BareComm"] = []
+_comms: list[_BareComm] = []
 _ready: deque[int] = deque()
 _messages: list[int] = []
 

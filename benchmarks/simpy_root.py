@@ -23,7 +23,7 @@ from emucoll.wire.nccl import CHECK_IN_2_29, HELLO_BYTES, LENGTH_BYTES
 CLUSTER = "h100-roce-98k"
 RANKS_PER_HOST = 8
 STAGGER_THRESHOLD, STAGGER_RATE = 256, 7000.0
-Process = Generator[simpy.Event, Any, None]
+Process = Generator[simpy.Event, Any]
 
 
 def formation_s(n: int, costs: Costs) -> float:

@@ -171,7 +171,7 @@ def over_cpu_limit(max_cpu_s: float, line: str) -> OverLimit:
 class Guard:
     """The limits of the code that is running in this process."""
 
-    current: ClassVar["Guard | None"] = None
+    current: ClassVar[Guard | None] = None
     last_resort: ClassVar[Callable[[OverLimit], NoReturn]] = _print_and_exit
     """Reports the error and ends the process, if a guard without `on_limit` stops the code within a
     call of C code, which no exception can leave. Whoever owns the process should replace it.

@@ -260,7 +260,7 @@ def find_invariant(path: str) -> Callable[[dict[int, object]], object]:
     invariant: Callable[[dict[int, object]], object] = _load(_INVARIANT, path)
     try:
         inspect.signature(invariant).bind({})
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UsageError(
             f"invariant {path}: expected a function with one argument, which gets a dictionary "
             "from each rank to what it has returned"

@@ -5,13 +5,14 @@ the same at once. Both forms must give the same results to the last digit.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 _compiled_forms: dict[Callable[..., Any], Callable[..., Any]] = {}
 
 
-def replaces_when_compiled(interpreted: Callable[..., Any]) -> Callable[[Function], Function]:
+def replaces_when_compiled[Function: Callable[..., Any]](
+    interpreted: Callable[..., Any],
+) -> Callable[[Function], Function]:
     """Return a decorator for the function that compiled code calls in place of `interpreted`."""
 
     def register(function: Function) -> Function:

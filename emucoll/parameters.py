@@ -56,7 +56,7 @@ class Parameters(NamedTuple):
     takes_any: bool = False
 
     @classmethod
-    def of(cls, design: Any, own_arguments: int) -> "Parameters":
+    def of(cls, design: Any, own_arguments: int) -> Parameters:
         """Read a design's signature. A function first gets `own_arguments` from emucoll."""
         if isinstance(design, type):
             # A Protocol such as Formation has a stand-in for __init__ that seems to take anything.
@@ -66,7 +66,7 @@ class Parameters(NamedTuple):
             own_arguments = 1
         try:
             rest = inspect.signature(partial(design, *range(own_arguments)))
-        except (TypeError, ValueError):  # it is an instance, or a mistake that the loader reports
+        except TypeError, ValueError:  # it is an instance, or a mistake that the loader reports
             return cls()
         found = rest.parameters.values()
         named = [

@@ -197,7 +197,7 @@ def parse_source(file: str) -> ast.Module | None:
     try:
         with warnings.catch_warnings(action="ignore"):  # the import itself shows them
             return ast.parse(Path(file).read_bytes())
-    except (OSError, SyntaxError, ValueError, RecursionError):
+    except OSError, SyntaxError, ValueError, RecursionError:
         return None
 
 

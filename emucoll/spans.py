@@ -98,5 +98,5 @@ class SpanLog:
             for name, each in zip(names, self._arrays(), strict=True)
         }
 
-    def _arrays(self) -> Iterable["array[int] | array[float]"]:
+    def _arrays(self) -> Iterable[array[int] | array[float]]:
         return (self.slots, self.phases, self.peers, self.begins, self.ends)

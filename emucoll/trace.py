@@ -148,7 +148,7 @@ class Trace:
         self._settle()
         self._slot = 0
 
-    def within(self, prefix: str) -> "Trace":
+    def within(self, prefix: str) -> Trace:
         """Return a trace that records into this one, but has counters of its own and puts `prefix`
         in place of everything up to the last dot of a phase's name.
         """
@@ -209,7 +209,7 @@ class Timed(Protocol):
     """The index of the phase that the rank is in."""
     peer: int | str | None
     """The rank or server that this rank may be waiting for."""
-    youngest: "Span | None"
+    youngest: Span | None
     """The innermost open span."""
     slow: float
     """The factor by which the rank's work takes longer than on other ranks."""
@@ -232,7 +232,7 @@ class Span:
     """An index into the trace's names."""
     peer: int | str | None
     """The rank or server that the rank may wait for in this phase."""
-    outer: "Span | None"
+    outer: Span | None
     """The span that contains this one; None for an outermost one."""
     since: float
     """The time at which the span began, in seconds on the trace's clock."""
@@ -307,13 +307,13 @@ class Metered(Coroutine[Any, Any, Any]):
 
     __slots__ = ("_coroutine", "_rank")
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], rank: "Timed") -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], rank: Timed) -> None:
         """Wrap the coroutine of one of the rank's Tasks."""
         self._coroutine = coroutine
         self._rank = rank
 
     @property
-    def rank(self) -> "Timed":
+    def rank(self) -> Timed:
         """The rank that runs this coroutine."""
         return self._rank
 
@@ -357,7 +357,7 @@ def slowly(call: Callable[[Any], Any], value: Any, factor: float) -> Any:
             pass
 
 
-def current_rank(loop: asyncio.AbstractEventLoop | None = None) -> "Timed | None":
+def current_rank(loop: asyncio.AbstractEventLoop | None = None) -> Timed | None:
     """Return the rank to which the running Task belongs, or None. The rank is found through the
     Task's coroutine, which is cheaper than a context variable for each rank.
     """

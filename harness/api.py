@@ -19,7 +19,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -96,8 +96,6 @@ Progress = Callable[[str, float, str], None]
 """The type of the argument `progress`. It is a function that emucoll calls at most twice a second.
 It receives the name of the stage, the completed share from 0 to 1, and a description.
 """
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _CODE_ARGUMENTS = ("program", "invariant", "formation", "allgather", "plan", "file")
 
 
@@ -135,12 +133,12 @@ def _names_code(name: str, value: object) -> bool:
     return not isinstance(value, str) or ":" in value or value.endswith(".toml")
 
 
-def _may_run_users_code(starts_loop: bool) -> Callable[[Callable[_P, _T]], Callable[_P, _T]]:
+def _may_run_users_code[**P, T](starts_loop: bool) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Return a decorator that makes a call in a fork if the call has code of the user's."""
 
-    def decorate(function: Callable[_P, _T]) -> Callable[_P, _T]:
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @functools.wraps(function)
-        def call(*arguments: _P.args, **keywords: _P.kwargs) -> _T:
+        def call(*arguments: P.args, **keywords: P.kwargs) -> T:
             if starts_loop:
                 _reject_running_loop(function.__name__)
             if function.__name__ != "specs":
@@ -149,7 +147,7 @@ def _may_run_users_code(starts_loop: bool) -> Callable[[Callable[_P, _T]], Calla
             if file_protection.protection is not None or not _names_code("", bound.arguments):
                 return function(*arguments, **keywords)
 
-            def call_with(progress: Progress) -> _T:
+            def call_with(progress: Progress) -> T:
                 if bound.arguments.get("progress") is not None:
                     bound.arguments["progress"] = progress
                 return function(*bound.args, **bound.kwargs)
@@ -163,7 +161,7 @@ def _may_run_users_code(starts_loop: bool) -> Callable[[Callable[_P, _T]], Calla
             except OverLimit as error:  # the fork had to end within a call of C code
                 if function.__name__ != "run":
                     raise
-                return cast(_T, failure_from_exception(error, bound.arguments["spec"]))
+                return cast(T, failure_from_exception(error, bound.arguments["spec"]))
 
         return call
 
@@ -399,7 +397,7 @@ def compare(base: Operand, candidate: Operand, force: bool = False) -> CompareRe
     return compare_runs(Pair(_load_runs(base), _load_runs(candidate)), force)
 
 
-def _load_runs(operand: Operand) -> "Runs":
+def _load_runs(operand: Operand) -> Runs:
     """Return the runs that an operand of `compare` stands for. Raises UsageError if its path holds
     neither a run nor a sweep.
     """

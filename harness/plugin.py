@@ -60,7 +60,7 @@ class Emucoll:
     skips its test. Serious warnings appear in pytest's summary, and Ctrl-C stops pytest.
     """
 
-    def run(self, **options: "Option") -> "RunResult":
+    def run(self, **options: Option) -> RunResult:
         """Run one spec and return its result. The options are those of `emucoll.api.spec`.
 
         result = emucoll.run(np=16, formation="tcpstore", steps=1)
@@ -69,7 +69,7 @@ class Emucoll:
         (result,) = self.runs(**options)
         return result
 
-    def runs(self, **options: "Option") -> "list[RunResult]":
+    def runs(self, **options: Option) -> list[RunResult]:
         """Run every combination of the options, and return the results in the order of
         `emucoll.api.specs`.
 
@@ -92,7 +92,7 @@ class Emucoll:
             results.append(result)
         return results
 
-    def fuzz(self, program: "Function | str", np: int, **options: "Option") -> "FuzzResult":
+    def fuzz(self, program: Function | str, np: int, **options: Option) -> FuzzResult:
         """Search for faults that a program does not survive; see `emucoll.api.fuzz`. A violation
         makes the test fail, with the command that replays it.
 
@@ -116,13 +116,13 @@ class Emucoll:
 
     def check(
         self,
-        file: "str | Path | None" = None,
+        file: str | Path | None = None,
         base: str | None = None,
         force: bool = False,
         inconclusive: Literal["pass", "fail"] | None = None,
         exact_base: bool = False,
-        **options: "Option",
-    ) -> "CheckResult":
+        **options: Option,
+    ) -> CheckResult:
         """Test whether the working tree scales worse than its base; see `emucoll.api.check`. A
         check that fails makes the test fail, with the report of `emucoll check`. So does an
         inconclusive one, unless `inconclusive` is `pass`.
@@ -150,7 +150,7 @@ class Emucoll:
             pytest.fail(render_full(build_report(result)), pytrace=False)
         return result
 
-    def law(self, metric: str, runs: "list[RunResult]") -> "Law":
+    def law(self, metric: str, runs: list[RunResult]) -> Law:
         """Return how a metric grows over runs of five sizes or more; see `emucoll.api.law`.
 
         runs = emucoll.runs(np="4..64", formation="nccl-root", steps=1)
@@ -161,7 +161,7 @@ class Emucoll:
         return api.law(metric, runs)
 
 
-def _run_for_this_test(spec: "Spec") -> "RunResult":
+def _run_for_this_test(spec: Spec) -> RunResult:
     """Make a run that goes on from the changes to files of this test's earlier runs alone."""
     from emucoll.harness import api
     from emucoll.harness.runtime.layer.workspace import OWNER_VARIABLE
@@ -182,7 +182,7 @@ def pytest_runtest_logfinish() -> None:
 
 
 @contextmanager
-def _reporting() -> "Iterator[list[Document]]":
+def _reporting() -> Iterator[list[Document]]:
     """Yield a list for the result of the block. Show its serious warnings, or those given so far if
     the block raises an exception, and pass on a Ctrl-C that has only ended the run.
     """
@@ -204,7 +204,7 @@ def _reporting() -> "Iterator[list[Document]]":
         pytest.fail("\n".join(errors), pytrace=False)
 
 
-def _serious_messages(result: "Document") -> Iterator[str]:
+def _serious_messages(result: Document) -> Iterator[str]:
     """Yield what the user has to know about a result, even if the test passes."""
     for warning in result.warnings:
         if warning.code in _SERIOUS_CODES:
@@ -246,7 +246,7 @@ def emucoll() -> Emucoll:
 
 
 @pytest.hookimpl(hookwrapper=True)  # the older form, since any version of pytest may load this
-def pytest_runtest_makereport() -> Generator[None, Any, None]:
+def pytest_runtest_makereport() -> Generator[None, Any]:
     """Put the checks of a test into its report, which also reaches the controller of xdist."""
     outcome = yield
     if _unreported_checks:
@@ -254,7 +254,7 @@ def pytest_runtest_makereport() -> Generator[None, Any, None]:
         _unreported_checks.clear()
 
 
-def pytest_terminal_summary(terminalreporter: "pytest.TerminalReporter") -> None:
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Show a line for each check, since a test that passes prints nothing."""
     reports = (report for reports in terminalreporter.stats.values() for report in reports)
     lines = [

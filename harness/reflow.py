@@ -56,7 +56,7 @@ class Reflowable(str):
         text.fit = lay_out
         return text
 
-    def __add__(self, other: str) -> "Reflowable":
+    def __add__(self, other: str) -> Reflowable:
         """Append a text. This one must end with a line break."""
         return Reflowable(lambda width: "".join([fit(self, width), fit(other, width)]))
 
@@ -69,7 +69,7 @@ def terminal_width(stream: Stream | None) -> int | None:
         if stream is None:
             return None
         columns = os.get_terminal_size(stream.fileno()).columns
-    except (OSError, ValueError):  # no terminal, or closed
+    except OSError, ValueError:  # no terminal, or closed
         return None
     if (setting := os.environ.get("COLUMNS", "")).isdecimal():
         columns = int(setting) or columns

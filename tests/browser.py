@@ -170,7 +170,7 @@ def _await_end(group: int) -> None:
             time.sleep(0.01)
 
 
-def _first_page(process: "subprocess.Popen[bytes]", log: Path) -> str:
+def _first_page(process: subprocess.Popen[bytes], log: Path) -> str:
     """Read from its log where it listens, and ask there."""
     deadline = time.monotonic() + _PATIENCE_S
     while not (found := re.search(r"DevTools listening on (ws://[\w.:]+)(/\S+)", log.read_text())):

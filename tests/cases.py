@@ -2,11 +2,9 @@
 
 from collections.abc import Hashable, Iterable
 from itertools import combinations
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
-
-Case = TypeVar("Case", bound=tuple[Hashable, ...])
 
 
 def in_full_tier(*cases: object) -> list[Any]:
@@ -20,7 +18,7 @@ def pairs_of(case: tuple[Hashable, ...]) -> set[tuple[int, int, Hashable, Hashab
     return {(i, j, case[i], case[j]) for i, j in combinations(range(len(case)), 2)}
 
 
-def covering_pairs(cases: Iterable[Case]) -> list[Case]:
+def covering_pairs[Case: tuple[Hashable, ...]](cases: Iterable[Case]) -> list[Case]:
     """Return a few of the cases that still contain every pair of values that any of them has."""
     pairs = {case: pairs_of(case) for case in cases}
     missing, chosen = set().union(*pairs.values()), []

@@ -30,7 +30,7 @@ def require_overlays(folder: Path) -> None:
     command = "unshare", "--map-root-user", "--mount", "sh", "-c", script
     try:
         subprocess.run(command, cwd=folder, check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("this machine does not let a user mount an overlay")
 
 

@@ -13,7 +13,7 @@ import os
 import random
 import socket
 from collections.abc import Callable, Coroutine
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import pytest
 
@@ -30,7 +30,6 @@ try:
 except ImportError:
     uvloop = None  # type: ignore[assignment]
 
-T = TypeVar("T")
 DEADLINE_S = 60.0
 
 
@@ -60,7 +59,7 @@ class World(Protocol):
     def close(self, network: Network) -> None:
         """End that process: its connections are reset, its listeners closed. Idempotent."""
 
-    def run(self, main: Coroutine[Any, Any, T], deadline_s: float = DEADLINE_S) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T], deadline_s: float = DEADLINE_S) -> T:
         """Run a coroutine to its end, then close every network."""
 
 
@@ -95,11 +94,11 @@ class TcpWorld:
         assert isinstance(network, TcpNetwork)
         network.close()
 
-    def run(self, main: Coroutine[Any, Any, T], deadline_s: float = DEADLINE_S) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T], deadline_s: float = DEADLINE_S) -> T:
         with asyncio.Runner(loop_factory=self._loop_factory) as runner:
             return runner.run(self._main(main, deadline_s))
 
-    async def _main(self, main: Coroutine[Any, Any, T], deadline_s: float) -> T:
+    async def _main[T](self, main: Coroutine[Any, Any, T], deadline_s: float) -> T:
         self.networks.clear()
         before = descriptors()
         try:
@@ -141,14 +140,14 @@ class VirtualTime:
         assert isinstance(network, VirtualNetwork)
         network.close()
 
-    def run(self, main: Coroutine[Any, Any, T], deadline_s: float = DEADLINE_S) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T], deadline_s: float = DEADLINE_S) -> T:
         loop = VirtualLoop(deadline_s)
         self._world = VirtualWorld(loop, COSTS)
         self.clock = self._world.clock
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
             return runner.run(self._main(main, deadline_s))
 
-    async def _main(self, main: Coroutine[Any, Any, T], deadline_s: float) -> T:
+    async def _main[T](self, main: Coroutine[Any, Any, T], deadline_s: float) -> T:
         before = descriptors()
         try:
             async with asyncio.timeout(deadline_s):

@@ -14,7 +14,7 @@ jobs:
     timeout-minutes: 40
     # .ci/run installs Debian's packages, and the tests of several hosts create network namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -49,18 +49,18 @@ def pytest_collection() -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
     """Attribute the work of fixtures to the file, since other tests may share their results."""
     yield from _record(item.nodeid.partition("::")[0])
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """Attribute the work of a test to that test."""
     yield from _record(item.nodeid)
 
 
-def _record(label: str) -> Generator[None, None, None]:
+def _record(label: str) -> Generator[None]:
     sys.settrace(_TRACER)  # the tests of the profiler replace it
     _coverage.switch_context(label)
     entry = {"label": label, "began": time.time(), "skipped": False}

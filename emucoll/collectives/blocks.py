@@ -52,7 +52,7 @@ class Blocks:
         self.bounds, self.step = _parse(blocks)
 
     @classmethod
-    def from_bounds(cls, bounds: Iterable[int], step: int = 1) -> "Blocks":
+    def from_bounds(cls, bounds: Iterable[int], step: int = 1) -> Blocks:
         """Return the set with these `bounds`, which are not checked."""
         blocks = cls.__new__(cls)
         blocks.bounds, blocks.step = tuple(bounds), step
@@ -68,17 +68,17 @@ class Blocks:
         """The ranges as they are kept, with their step."""
         return tuple(map(range, self.bounds[::2], self.bounds[1::2], repeat(self.step)))
 
-    def with_step(self, step: int) -> "Blocks":
+    def with_step(self, step: int) -> Blocks:
         """Return the same set, kept as ranges with this step."""
         if step == self.step:
             return self
         return Blocks.from_bounds(_ordered(chain(*_bounds_for(self, step)), step), step)
 
-    def compacted(self) -> "Blocks":
+    def compacted(self) -> Blocks:
         """Return the same set with fewer ranges, if most of them repeat at one distance."""
         starts = sorted(self.bounds[::2])
         for apart in range(1, min(_MAX_RANGES_PER_STEP + 1, len(starts))):
-            distances = list(map(sub, starts[apart:], starts))
+            distances = list(map(sub, starts[apart:], starts, strict=False))
             step = sorted(distances)[len(distances) // 2]
             is_regular = 2 * distances.count(step) > len(distances)
             if is_regular and 2 * sum(map(len, _bounds_for(self, step))) <= len(self.bounds):
@@ -97,7 +97,7 @@ class Blocks:
         """Return whether the set has this block."""
         return _find(self.bounds, self.step, block) % 2 == 1
 
-    def __or__(self, other: BlocksLike) -> "Blocks":
+    def __or__(self, other: BlocksLike) -> Blocks:
         """Return the union."""
         if type(other) is Blocks and len(self.bounds) == 2 == len(other.bounds):
             # Most AllGathers join two ranges that touch, in each of a million messages.
@@ -119,18 +119,18 @@ class Blocks:
         # A rank that passes on all that it has never names the step of its blocks.
         return union.compacted() if len(added) > _FEW_BOUNDS else union
 
-    def __sub__(self, other: BlocksLike) -> "Blocks":
+    def __sub__(self, other: BlocksLike) -> Blocks:
         """Return the blocks that are not in `other`."""
         own, removed, step = _aligned(self, Blocks(other))
         return Blocks.from_bounds(_overwrite(list(own), removed, step, present=False), step)
 
-    def __and__(self, other: BlocksLike) -> "Blocks":
+    def __and__(self, other: BlocksLike) -> Blocks:
         """Return the intersection."""
         return self - (self - other)
 
     __ror__, __rand__ = __or__, __and__
 
-    def __rsub__(self, other: BlocksLike) -> "Blocks":
+    def __rsub__(self, other: BlocksLike) -> Blocks:
         """Return the blocks of `other` that are not in this set."""
         return Blocks(other) - self
 
@@ -207,7 +207,7 @@ def _parse(blocks: BlocksLike) -> tuple[_Bounds, int]:
         return tuple(plain), 1
     if plain:
         by_step[1] = plain
-    union = reduce(or_, map(Blocks.from_bounds, by_step.values(), by_step))
+    union = reduce(or_, map(Blocks.from_bounds, by_step.values(), by_step, strict=True))
     return union.bounds, union.step
 
 

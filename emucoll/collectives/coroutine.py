@@ -40,7 +40,7 @@ class CoroutineAllGather:
     lanes: ClassVar[int] = 1
 
     @classmethod
-    def of(cls, function: AllGatherFunction, name: str = "") -> "CoroutineAllGather":
+    def of(cls, function: AllGatherFunction, name: str = "") -> CoroutineAllGather:
         """Return the AllGather of a user's function. Raises UsageError unless that is an
         `async def` with one parameter.
         """

@@ -91,7 +91,7 @@ _WAIT = _Wait()
 class _DryComm(Comm):
     """A rank of the dry run."""
 
-    def __init__(self, rank: int, run: "DryRun") -> None:
+    def __init__(self, rank: int, run: DryRun) -> None:
         super().__init__(rank, run.nranks, run.ranks_per_host)
         self._run = run
         self._inbox: dict[int, list[_Message]] = {}
@@ -161,7 +161,7 @@ class _DryComm(Comm):
 class DryRun:
     """One dry run of an AllGather."""
 
-    current: ClassVar["DryRun | None"] = None
+    current: ClassVar[DryRun | None] = None
     """The one that is under way, for a profiler."""
     locate: ClassVar[Callable[[int], str] | None] = None
     """A profiler sets this to a function that names the call which a rank is making."""

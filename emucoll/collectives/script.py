@@ -115,7 +115,7 @@ class Script:
         return peers[starts[rank] : starts[rank + 1]].tolist()
 
     @cached_property
-    def _lower_peers(self) -> "tuple[array[int], list[int]]":
+    def _lower_peers(self) -> tuple[array[int], list[int]]:
         """The lower peers of all ranks, one after another, and where those of each rank begin."""
         ranks, peers = np.divmod(self.pairs, self.nranks)
         return array("q", peers.tobytes()), ranks.searchsorted(np.arange(self.nranks + 1)).tolist()

@@ -73,12 +73,12 @@ class _RingFound(BaseException):
 
 
 @coroutine
-def _pause() -> Generator[None, None, None]:
+def _pause() -> Generator[None]:
     yield
 
 
 class _Comm(Comm):
-    def __init__(self, rank: int, run: "_Run") -> None:
+    def __init__(self, rank: int, run: _Run) -> None:
         super().__init__(rank, run.nranks, run.allgather.ranks_per_host)
         self._run = run
         self.inbox: dict[int, deque[Blocks]] = defaultdict(deque)

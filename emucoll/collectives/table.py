@@ -120,7 +120,7 @@ class RecordTable:
         ranks: range,
         reach: tuple[int, int],
         allocate: Callable[[int], Rows] = bytearray,
-    ) -> "RecordTable":
+    ) -> RecordTable:
         """Return a table of all records that `ranks` can receive in a schedule with this `reach`
         (see `Schedule.reach`). `allocate` returns its memory, given the number of bytes.
         """
@@ -136,7 +136,7 @@ class RecordTable:
             table[start:stop] = derived_records(ranks_here, seed, call, record_bytes)
         return cls(n, record_bytes, rows, first, allocate)
 
-    def mirrored(self) -> "RecordTable":
+    def mirrored(self) -> RecordTable:
         """Return the table of the ring's mirror image, in which rank r has the number n - 1 - r.
         What travels backward in the ring travels forward there.
 

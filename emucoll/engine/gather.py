@@ -58,7 +58,7 @@ def allocate(count: int) -> Memory:
     )
 
 
-class Guest(Generator[object, None, None]):
+class Guest(Generator[object]):
     """A rank while it is in the loop. It is registered as the reader of its channels.
 
     The rank awaits this object, until it has left the loop. If it stopped early, the Python driver
@@ -70,7 +70,7 @@ class Guest(Generator[object, None, None]):
 
     def __init__(
         self,
-        engine: "Engine",
+        engine: Engine,
         rank: Rank,
         collective: Collective,
         to_next: TcpChannel,
@@ -92,7 +92,7 @@ class Guest(Generator[object, None, None]):
         """
         self.engine.notice(self)
 
-    def __await__(self) -> Generator[object, None, None]:
+    def __await__(self) -> Generator[object]:
         return self
 
     def send(self, value: None = None, /) -> object:
@@ -290,7 +290,7 @@ class Engine:
         columns, self._arrived = np.array(self._arrived, np.int64).reshape(-1, 3, 4), []
         slots, ends = columns[:, 0, 0], columns[:, 1:]
         self._with_room("spent_ns", len(self._trace.names))
-        self._with_room("end_of_fd", ends[..., 0].max() + 1, NO_END)
+        self._with_room("end_of_fd", int(ends[..., 0].max()) + 1, NO_END)
         memory = self._memory
         memory.ranks[slots] = memory.ends[slots] = memory.lanes[slots] = 0
         _as_integers(memory.ranks)[slots, :3] = columns[:, 0, 1:]

@@ -34,7 +34,7 @@ class Checkpoint:
         beside.replace(path)
 
     @classmethod
-    def read(cls, path: Path) -> "Checkpoint":
+    def read(cls, path: Path) -> Checkpoint:
         """Read a file that `write` has written."""
         with np.load(path, allow_pickle=False) as packed:
             return cls(int(packed["step"]), int(packed["epoch"]), packed["states"])

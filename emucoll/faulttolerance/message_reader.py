@@ -6,7 +6,7 @@ Everything here can be awaited inside a drive, which is how servers serve their 
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from emucoll.errors import ConnectionClosed, DeadlineExceeded, RemoteProtocolError
 from emucoll.net.base import Channel
@@ -14,9 +14,6 @@ from emucoll.wire.replicas import MOST_BYTES, Incoming
 
 READ_BYTES = 1 << 16
 """The most bytes that one read takes."""
-
-A = TypeVar("A")
-B = TypeVar("B")
 
 
 class MessageReader:
@@ -30,9 +27,9 @@ class MessageReader:
         self._incoming = Incoming(most_bytes)
 
     @overload
-    async def receive(self, kind: type[A], /) -> A: ...
+    async def receive[A](self, kind: type[A], /) -> A: ...
     @overload
-    async def receive(self, kind: type[A], other: type[B], /) -> A | B: ...
+    async def receive[A, B](self, kind: type[A], other: type[B], /) -> A | B: ...
 
     async def receive(self, *kinds: type[Any]) -> Any:
         """Return the next message, which must be of one of these kinds. Raises RemoteProtocolError

@@ -12,7 +12,7 @@ This module must not know which network it runs on, nor what the numbers mean.
 import asyncio
 import hashlib
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from emucoll.errors import ConnectionClosed, DeadlineExceeded, EmucollError
 from emucoll.faulttolerance.allreduce import reduce_in_ring
@@ -22,8 +22,6 @@ from emucoll.net.base import Channel, begin_drive, drive, within
 from emucoll.rank import Rank
 from emucoll.wire.address import pack_address, unpack_address
 from emucoll.wire.replicas import Joining, Plan
-
-T = TypeVar("T")
 
 
 class Peers:
@@ -190,7 +188,7 @@ class Peers:
             raise
         return channel
 
-    async def _with_timeout(self, waiting: Coroutine[Any, Any, T]) -> T:
+    async def _with_timeout[T](self, waiting: Coroutine[Any, Any, T]) -> T:
         try:
             return await within(self._limit_s, waiting)
         except TimeoutError:

@@ -7,14 +7,12 @@ ends. This module must not know what a step is.
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TypeVar, cast
+from typing import cast
 
 from emucoll.errors import ConnectionClosed, EmucollError, RemoteProtocolError
 from emucoll.net.base import Channel
 from emucoll.wire.address import ADDRESS_BYTES, unpack_address
 from emucoll.wire.replicas import Joining, Ready, Table, Vote
-
-Message = TypeVar("Message", Ready, Vote)
 
 
 class ReplicaRanks:
@@ -85,7 +83,9 @@ class ReplicaRanks:
         if self._loss is not None:
             raise self._loss
 
-    async def receive_all(self, kind: type[Message]) -> tuple[list[Message], float]:
+    async def receive_all[Message: (Ready, Vote)](
+        self, kind: type[Message]
+    ) -> tuple[list[Message], float]:
         """Wait until every rank has sent a message of this kind. Return the messages by position,
         and the time at which the first one arrived.
         """

@@ -155,7 +155,7 @@ class StoreClient:
         self._rank = rank
 
     @classmethod
-    async def open(cls, rank: Rank, job: Job, pauses: Pauses = ncclx_pauses) -> "StoreClient":
+    async def open(cls, rank: Rank, job: Job, pauses: Pauses = ncclx_pauses) -> StoreClient:
         """Connect to the job's store, with the same handshake as PyTorch's client. A failed attempt
         is repeated after a pause.
         """

@@ -29,7 +29,7 @@ Copies: TypeAlias = dict[str, ModuleType]
 class Turn(NamedTuple):
     """Whose copies are in `sys.modules`."""
 
-    modules: "UsersModules"
+    modules: UsersModules
     copies: Copies
 
 

@@ -74,7 +74,7 @@ def find_state(files: Mapping[str, str]) -> str | None:
     return None
 
 
-def _check_import(sources: list["_Source"], objects: Objects) -> None:
+def _check_import(sources: list[_Source], objects: Objects) -> None:
     """Check the code that the import runs, and each function and class that such code mentions."""
     pending = [(source, list(_run_by_import(source.tree))) for source in sources]
     seen: set[str] = set()

@@ -23,7 +23,7 @@ class Counters:
         self.reads = self.writes = self.accepts = self.connects = self.other = 0
         self.bytes_sent = self.messages = 0
 
-    def add(self, other: "Counters") -> None:
+    def add(self, other: Counters) -> None:
         """Add the counts of `other`."""
         for name in self.__slots__:
             setattr(self, name, getattr(self, name) + getattr(other, name))

@@ -118,7 +118,7 @@ class LateChannel(TcpChannel):
 
     def __init__(
         self,
-        network: "LateNetwork",
+        network: LateNetwork,
         sock: socket.SocketType,
         fd: int,
         readable: bool,
@@ -235,7 +235,7 @@ class LateChannel(TcpChannel):
             self._take()
         return data
 
-    def _wait(self) -> Generator[object, None, None]:
+    def _wait(self) -> Generator[object]:
         """Wait until more bytes are due."""
         waits_for = begin_read_wait(self)
         try:
@@ -261,7 +261,7 @@ class LateListener(TcpListener):
 
     __slots__ = ("_error", "_taken")
 
-    def __init__(self, network: "LateNetwork", sock: socket.SocketType, port: int) -> None:
+    def __init__(self, network: LateNetwork, sock: socket.SocketType, port: int) -> None:
         """See TcpListener."""
         super().__init__(network, sock, port)
         self._taken: deque[TcpChannel] = deque()

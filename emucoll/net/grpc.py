@@ -27,8 +27,6 @@ from h2.settings import SettingCodes, Settings
 from emucoll.errors import ConnectionClosed, DeadlineExceeded, EmucollError, RemoteProtocolError
 from emucoll.net.base import Address, Channel, Network
 from emucoll.wire.grpc import (
-    Answered,
-    Asked,
     Method,
     Status,
     call_failed,
@@ -127,13 +125,13 @@ class GrpcClient:
         self._reader = asyncio.ensure_future(self._read())
 
     @classmethod
-    async def connect(cls, network: Network, server: Address, deadline_s: float) -> "GrpcClient":
+    async def connect(cls, network: Network, server: Address, deadline_s: float) -> GrpcClient:
         """Return a client on a new connection. Raises ConnectFailed, or DeadlineExceeded after
         `deadline_s` seconds.
         """
         return cls(await network.connect(server, deadline_s), server)
 
-    async def call(
+    async def call[Asked, Answered](
         self, method: Method[Asked, Answered], request: Asked, deadline_s: float
     ) -> Answered:
         """Send a request and return the server's answer.

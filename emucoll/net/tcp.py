@@ -50,7 +50,7 @@ class TcpListener(Pollable):
 
     __slots__ = ("_network", "_port", "_registered", "_sock", "hear_of")
 
-    def __init__(self, network: "TcpNetwork", sock: socket.SocketType, port: int) -> None:
+    def __init__(self, network: TcpNetwork, sock: socket.SocketType, port: int) -> None:
         """Take over a non-blocking socket that listens on the network's own address."""
         Pollable.__init__(self)
         self._network = network
@@ -122,7 +122,7 @@ class TcpListener(Pollable):
                 fd, peer = self._sock._accept()  # type: ignore[attr-defined]  # half the cost of accept()
             except BlockingIOError:
                 return None
-            except (ConnectionAbortedError, InterruptedError):
+            except ConnectionAbortedError, InterruptedError:
                 continue
             except OSError as error:
                 if self._sock.fileno() < 0:

@@ -156,7 +156,7 @@ class TcpChannel(Pollable):
         return True
 
     @types.coroutine
-    def _drained(self, limit: int) -> Generator[object, None, None]:
+    def _drained(self, limit: int) -> Generator[object]:
         """Wait until at most `limit` bytes are queued. Raises ConnectionClosed if the peer closed
         the connection.
         """
@@ -337,7 +337,7 @@ class TcpChannel(Pollable):
         """Return the peer's address. Raises OSError if the connection has ended."""
         return Address(*self._sock.getpeername())
 
-    def leads_to(self, other: "TcpChannel") -> bool:
+    def leads_to(self, other: TcpChannel) -> bool:
         """Return whether this end and `other` are the two ends of one open connection."""
         own, far = self._sock, other._sock
         try:

@@ -11,11 +11,9 @@ from asyncio.tasks import _enter_task, _leave_task  # asyncio provides them for 
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from emucoll.errors import DriveError
-
-T = TypeVar("T")
 
 
 class _Ready:
@@ -23,7 +21,7 @@ class _Ready:
 
     if TYPE_CHECKING:
 
-        def __await__(self) -> Generator[object, None, None]: ...
+        def __await__(self) -> Generator[object]: ...
 
     else:
         __await__ = ().__iter__  # a built-in method, which costs a fraction of one in Python
@@ -67,7 +65,7 @@ _running: Stepped | None = None
 
 
 @types.coroutine
-def wait_readable(channel: Pollable) -> Generator[object, None, None]:
+def wait_readable(channel: Pollable) -> Generator[object]:
     """Suspend until the network calls `channel.reader.step()`. Only one coroutine may wait to read
     from a channel.
     """
@@ -80,7 +78,7 @@ def wait_readable(channel: Pollable) -> Generator[object, None, None]:
 
 
 @types.coroutine
-def wait_writable(channel: Pollable) -> Generator[object, None, None]:
+def wait_writable(channel: Pollable) -> Generator[object]:
     """Suspend until the network calls `channel.writer.step()`. Only one coroutine may wait to write
     to a channel.
     """
@@ -116,7 +114,7 @@ class _NextStep:
 
     if TYPE_CHECKING:
 
-        def __await__(self) -> Generator[object, None, None]: ...
+        def __await__(self) -> Generator[object]: ...
 
     else:
         __await__ = (_CHANNEL_WAIT,).__iter__  # a generator would take five times the memory
@@ -188,7 +186,7 @@ class _DrivenCoroutine:
     def __init__(
         self,
         coroutine: Coroutine[Any, Any, Any],
-        receiver: "_OutcomeReceiver",
+        receiver: _OutcomeReceiver,
         resume: Callable[[], object] | None = None,
     ) -> None:
         """`receiver` gets the outcome. `resume`, if given, is called before every step."""
@@ -377,7 +375,9 @@ def never_inside_drive(what: str) -> None:
         raise _drive_error("a coroutine", what)
 
 
-async def drive(coroutine: Coroutine[Any, Any, T], resume: Callable[[], object] | None = None) -> T:
+async def drive[T](
+    coroutine: Coroutine[Any, Any, T], resume: Callable[[], object] | None = None
+) -> T:
     """Run a coroutine that awaits only Channels, and return its result. The network resumes it
     directly, so that the whole run needs a single Future.
 
@@ -399,7 +399,7 @@ class _FutureSetter:
 
     __slots__ = ("_future",)
 
-    def __init__(self, future: "asyncio.Future[Any]") -> None:
+    def __init__(self, future: asyncio.Future[Any]) -> None:
         self._future = future
 
     def returned(self, result: object) -> None:
@@ -411,7 +411,7 @@ class _FutureSetter:
             self._future.set_exception(error)
 
 
-async def drive_all(
+async def drive_all[T](
     coroutines: Sequence[Coroutine[Any, Any, T]], resume: Callable[[], object] | None = None
 ) -> list[T]:
     """Run several coroutines side by side as `drive` does, and return their results, in order. The
@@ -439,7 +439,7 @@ class _SharedFutureSetter(_FutureSetter):
 
     __slots__ = ("_left", "result")
 
-    def __init__(self, future: "asyncio.Future[None]", left: list[int]) -> None:
+    def __init__(self, future: asyncio.Future[None], left: list[int]) -> None:
         """`left` is a shared list with one item: the number of coroutines still running."""
         super().__init__(future)
         self._left = left
@@ -504,7 +504,7 @@ class Deadline:
 
 
 @types.coroutine
-def within(limit_s: float, coroutine: Awaitable[T]) -> Generator[Any, Any, T]:
+def within[T](limit_s: float, coroutine: Awaitable[T]) -> Generator[Any, Any, T]:
     """Await a coroutine, or what a Channel's `recv` returned, for at most `limit_s` seconds, and
     return its result. Raises TimeoutError after that.
 

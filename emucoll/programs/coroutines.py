@@ -79,10 +79,6 @@ def patch_asyncio(patches: Patches) -> None:
     # through other names, which stay as they are.
     for name in ("get_running_loop", "current_task", "create_task"):
         patches.set(asyncio, name, _needing_a_loop(getattr(asyncio, name)))
-    if hasattr(asyncio.events, "_get_event_loop"):  # what `gather` calls in Python 3.11
-        real = asyncio.events._get_event_loop
-        get = Redirect(real, lambda process, stacklevel=0: _get_event_loop(process))
-        patches.set(asyncio.events, "_get_event_loop", get)
     _patch_other_loops(patches)
     for name in _READS:
         patches.method(asyncio.StreamReader, name, partial(_call_stream, "read"))
@@ -104,8 +100,7 @@ def _needing_a_loop(real: Callable[..., Any]) -> Callable[..., Any]:
 
 def _patch_other_loops(patches: Patches) -> None:
     """Let policies and uvloop hand out the rank's loops, and refuse to run any other loop."""
-    events = vars(asyncio.events)  # Python 3.14 makes the class private
-    policy = events.get("_BaseDefaultEventLoopPolicy") or events["BaseDefaultEventLoopPolicy"]
+    policy = asyncio.events._BaseDefaultEventLoopPolicy
     patches.method(policy, "new_event_loop", lambda process, *_: NetworkLoop(process))
     patches.method(policy, "get_event_loop", lambda process, *_: _get_event_loop(process))
     patches.method(
@@ -150,7 +145,7 @@ def _get_event_loop(process: EmulatedProcess) -> Any:
     return loops[thread]
 
 
-def _all_tasks(_process: EmulatedProcess, loop: Any = None) -> set["asyncio.Task[Any]"]:
+def _all_tasks(_process: EmulatedProcess, loop: Any = None) -> set[asyncio.Task[Any]]:
     """Return a loop's tasks. asyncio would look through those of all ranks."""
     if (loop := loop or _running_loop()) is None:
         raise RuntimeError("no running event loop")

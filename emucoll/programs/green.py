@@ -9,15 +9,13 @@ import asyncio
 import ctypes
 import types
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from greenlet import getcurrent, greenlet
 
 from emucoll.net.waits import Stepped, running_waiter
 from emucoll.programs.calls import CallSite
 from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
-
-T = TypeVar("T")
 
 MAX_KILLS = 100
 """How often a thread is interrupted at the end. Each `finally` that blocks takes one more."""
@@ -41,7 +39,7 @@ class DirectWait:
 
     __slots__ = ()
 
-    def begin(self, thread: "GreenThread") -> bool:
+    def begin(self, thread: GreenThread) -> bool:
         """Begin to wait, and return True if there is nothing to wait for. Otherwise end the wait
         with `thread.resume`, or give `thread.wake_task` an awaitable that completes it. The
         wait has to charge the thread's CPU time, as `run_thread` does.
@@ -169,7 +167,7 @@ class GreenThread(greenlet):
                 return
             try:
                 _discard(self.throw())
-            except (Exception, SystemExit):  # the run is over, and its outcome stands
+            except Exception, SystemExit:  # the run is over, and its outcome stands
                 return
         _survivors.append(self)
 
@@ -235,7 +233,7 @@ def thread_ident(process: EmulatedProcess) -> int:
     return running.ident if isinstance(running, GreenThread) else process.main_ident
 
 
-def suspend(awaitable: Awaitable[T] | DirectWait) -> T:
+def suspend[T](awaitable: Awaitable[T] | DirectWait) -> T:
     """Suspend the running thread until `awaitable` is done, and return its result."""
     thread = current_thread()
     assert thread is not None and thread.parent is not None
@@ -281,7 +279,7 @@ def call_in_workers_loop(function: Callable[[], None]) -> None:
         thread.loop.swap()
 
 
-def block(awaitable: Awaitable[T] | DirectWait, site: CallSite, peer: str | None = None) -> T:
+def block[T](awaitable: Awaitable[T] | DirectWait, site: CallSite, peer: str | None = None) -> T:
     """Suspend the running thread as `suspend` does. The time counts for `site`, and in a rank's
     main thread for the phase of its operation.
     """

@@ -201,8 +201,7 @@ def patch_locks(patches: Patches) -> None:
     """Let the locks and queues that ranks make block only the thread that waits."""
     patches.rebind(
         [
-            # Up to Python 3.12 the first two are the same function.
-            *(Redirect(real, _new_lock) for real in {threading.Lock, _thread.allocate_lock}),
+            *(Redirect(real, _new_lock) for real in (threading.Lock, _thread.allocate_lock)),
             *(Redirect(real, _new_rlock) for real in (threading.RLock, _REAL_RLOCK)),
             Redirect(_REAL_SIMPLE_QUEUE, lambda _process: SimpleQueue(), base=SimpleQueue),
         ]

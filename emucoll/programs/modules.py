@@ -18,7 +18,7 @@ from emucoll.programs.calls import innermost_users_frame
 from emucoll.programs.patching import Patches, namespace
 from emucoll.source_files import is_installed, is_users_file, name_line
 
-_first_import: "FirstImport | None" = None
+_first_import: FirstImport | None = None
 
 
 class FirstImport:

@@ -4,7 +4,6 @@ import asyncio
 import inspect
 import signal
 import socket
-import sys
 from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from functools import partial
@@ -136,8 +135,8 @@ class NetworkLoop(RankLoop):
         if not server.is_serving():
             channel.abort()
             return
-        transport = Transport(self, channel, sock, site, partial(_tell, server._detach))
-        _tell(server._attach, transport)
+        transport = Transport(self, channel, sock, site, server._detach)
+        server._attach(transport)
         transport.start(factory())
 
     async def getaddrinfo(
@@ -186,14 +185,6 @@ def _check_signal(number: object) -> None:
         raise TypeError(f"sig must be an int, not {number!r}")
     if number not in signal.valid_signals():
         raise ValueError(f"invalid signal number {number}")
-
-
-def _tell(method: Callable[..., None], transport: Transport) -> None:
-    """Call a Server's `_attach` or `_detach`, which take the transport since Python 3.13."""
-    if sys.version_info >= (3, 13):
-        method(transport)
-    else:
-        method()
 
 
 for _names, _advice in _REFUSED_METHODS.items():

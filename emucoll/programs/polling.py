@@ -10,14 +10,13 @@ import select
 from collections.abc import Callable, Iterable
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from emucoll.programs.clocks import is_seconds, pause
 from emucoll.programs.locks import Lock
 from emucoll.programs.patching import Patches, Redirect
 from emucoll.programs.process import CURRENT, EmulatedProcess
 
-T = TypeVar("T", bound=Iterable[object])
 MIN_PAUSE_S, MAX_PAUSE_S, PAUSE_SHARE = 1e-3, 0.1, 0.1
 """The pause between two looks is this share of the time waited so far, within these bounds."""
 _real_select, _real_poll, _real_epoll = select.select, select.poll, select.epoll
@@ -34,7 +33,7 @@ def patch_polling(patches: Patches) -> None:
     )
 
 
-def _wait(
+def _wait[T: Iterable[object]](
     look: Callable[[float], T],
     timeout_s: float | None,
     has_descriptors: bool,
@@ -130,7 +129,7 @@ class _Epoll(_Poll):
         # Without a timeout, the caller expects another thread to register a descriptor.
         return _wait(look, timeout_s, bool(self._descriptors) or timeout_s is None)
 
-    def __enter__(self) -> "_Epoll":
+    def __enter__(self) -> _Epoll:
         self._real.__enter__()
         return self
 

@@ -24,7 +24,7 @@ Callback: TypeAlias = Callable[..., object]
 CallObserver: TypeAlias = Callable[
     ["EmulatedProcess", CallSite, tuple[object, ...]], Callable[[object], None] | None
 ]
-CURRENT: "ContextVar[EmulatedProcess | None]" = ContextVar("emulated process", default=None)
+CURRENT: ContextVar[EmulatedProcess | None] = ContextVar("emulated process", default=None)
 """The rank whose code is running. Greenlets, tasks and callbacks each have their own value."""
 COLLECT_AFTER_OBJECTS = 200_000
 """The number of new objects after which those in cycles are freed. The automatic collector is off
@@ -81,9 +81,9 @@ class Shared:
     """Makes a rank's connection to the store from its channel, if that is not an ordinary one."""
     store_owner: int | None = None
     """The rank that has opened the store with `is_master=True`."""
-    store_server: "ref[Any] | None" = None
+    store_server: ref[Any] | None = None
     """What that rank's stores hold for as long as they serve."""
-    on_server_freed: "Callable[[EmulatedProcess], None] | None" = None
+    on_server_freed: Callable[[EmulatedProcess], None] | None = None
     """Learns that the program has let go of the last of these stores, in runs with faults."""
     reopen_store: Callable[[], Awaitable[None]] | None = None
     """Starts a new store. It is set while the store has ended with that rank."""
@@ -94,9 +94,9 @@ class Shared:
     imported_objects: int = 0
     """The objects that these imports have made since the last collection. They are no garbage."""
     usage: Usage = field(default_factory=Usage)
-    sockets: "WeakKeyDictionary[socket, EmulatedProcess]" = field(default_factory=WeakKeyDictionary)
+    sockets: WeakKeyDictionary[socket, EmulatedProcess] = field(default_factory=WeakKeyDictionary)
     """The plain sockets of a run with faults."""
-    transports: "WeakKeyDictionary[Any, None]" = field(default_factory=WeakKeyDictionary)
+    transports: WeakKeyDictionary[Any, None] = field(default_factory=WeakKeyDictionary)
     """The connections of asyncio code in such a run, in the order in which they were made."""
     socket_ports: set[int] = field(default_factory=set)
     """The ports at which such sockets listen."""

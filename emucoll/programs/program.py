@@ -34,7 +34,7 @@ class Program:
     modules: UsersModules = field(compare=False)
 
     @classmethod
-    def of(cls, path: str, function: object, modules: UsersModules) -> "Program":
+    def of(cls, path: str, function: object, modules: UsersModules) -> Program:
         """Return the program of the function that was loaded from `path`. Raises UsageError if it
         has neither of the two signatures.
         """

@@ -37,7 +37,7 @@ MAX_BUSY_ITERATIONS, BUSY_PAUSE_S = 100, 1e-3
 """A loop that is never idle, such as one around `sleep(0)`, pauses after so many iterations, for
 about the time that they take. Other ranks run meanwhile, and virtual time passes.
 """
-_survivors: list["asyncio.Task[Any]"] = []
+_survivors: list[asyncio.Task[Any]] = []
 """Tasks that catch every cancellation. Freeing one would resume it again."""
 
 
@@ -199,9 +199,9 @@ class RankLoop(asyncio.BaseEventLoop):
 
     # -- tasks and their exceptions
 
-    def create_task(  # type: ignore[override]
+    def create_task(
         self, coro: Coroutine[Any, Any, Any], *, context: Context | None = None, **keywords: Any
-    ) -> "asyncio.Task[Any]":
+    ) -> asyncio.Task[Any]:
         """See asyncio."""
         if context is None:
             context = copy_context()

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from emucoll.errors import LocalProtocolError, NetworkError, RemoteProtocolError
 from emucoll.hosts import host_name
@@ -32,7 +32,6 @@ from emucoll.programs.store_connection import StoreConnection
 from emucoll.wire import tcpstore
 from emucoll.wire.tcpstore import Op, Request
 
-T = TypeVar("T")
 DEFAULT_TIMEOUT = timedelta(seconds=300)
 _MASTER = host_name(0), MASTER_PORT
 # The most frequent operations. A global is faster to look up than the member of an enum.
@@ -55,7 +54,7 @@ class ReplyLost(Exception):
     """The observer of a call raises this if a fault has cut the connection before the reply."""
 
 
-def pytorch_class(own: type[T]) -> type[T]:
+def pytorch_class[T](own: type[T]) -> type[T]:
     """Return the class of the same name in `torch.distributed` if that is imported, else `own`."""
     found: type[T] = getattr(sys.modules.get("torch.distributed"), own.__name__, own)
     return found
@@ -254,7 +253,7 @@ class TCPStore(Store):
         """Return True."""
         return True
 
-    def clone(self) -> "TCPStore":
+    def clone(self) -> TCPStore:
         """Return a client with a connection of its own."""
         clone, process = TCPStore.__new__(TCPStore), self._emucoll_connection.process
         connection = connect(clone, process, self._emucoll_timeout)
@@ -437,7 +436,7 @@ class PrefixStore(Store):
 
     @staticmethod
     def _with_key(operation: str, convert: Callable[[Any], object] = as_bytes) -> Any:
-        def method(self: "PrefixStore", key: Text, /, *arguments: object) -> Any:
+        def method(self: PrefixStore, key: Text, /, *arguments: object) -> Any:
             joined = _join(self._emucoll_prefix, key)
             return _virtual(self._emucoll_store, operation)(joined, *map(convert, arguments))
 
@@ -445,7 +444,7 @@ class PrefixStore(Store):
 
     @staticmethod
     def _with_keys(operation: str) -> Any:
-        def method(self: "PrefixStore", keys: Iterable[Text], /, *arguments: object) -> Any:
+        def method(self: PrefixStore, keys: Iterable[Text], /, *arguments: object) -> Any:
             joined = [_join(self._emucoll_prefix, key) for key in as_list(keys)]
             return _virtual(self._emucoll_store, operation)(joined, *arguments)
 
@@ -490,7 +489,7 @@ class PrefixStore(Store):
         """Return what the underlying store returns."""
         return bool(_virtual(self._emucoll_store, "has_extended_api")())
 
-    def clone(self) -> "PrefixStore":
+    def clone(self) -> PrefixStore:
         """Return the same view of a clone of the underlying store."""
         return PrefixStore(self._emucoll_prefix, _virtual(self._emucoll_store, "clone")())
 

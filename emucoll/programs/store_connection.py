@@ -53,7 +53,7 @@ class StoreConnection:
         self._is_idle, self._is_unanswered = True, False
 
     @classmethod
-    async def open(cls, process: EmulatedProcess) -> "StoreConnection":
+    async def open(cls, process: EmulatedProcess) -> StoreConnection:
         """Connect to the run's store, with PyTorch's pauses between attempts."""
         shared = process.shared
         client = await StoreClient.open(process.rank, shared.job, pytorch_pauses)
@@ -63,9 +63,7 @@ class StoreConnection:
         return connection
 
     @classmethod
-    def open_for(
-        cls, owner: object, process: EmulatedProcess, timeout_s: float
-    ) -> "StoreConnection":
+    def open_for(cls, owner: object, process: EmulatedProcess, timeout_s: float) -> StoreConnection:
         """Open a further connection of the running rank, for as long as `owner` exists. Raises
         TimeoutError if a fault has kept the store away for `timeout_s`.
         """
@@ -86,7 +84,7 @@ class StoreConnection:
         return connection
 
     @classmethod
-    async def _open_further(cls, process: EmulatedProcess, owner: object) -> "StoreConnection":
+    async def _open_further(cls, process: EmulatedProcess, owner: object) -> StoreConnection:
         # PyTorch closes a connection when its store is freed. Here, closing has to wait for a reply
         # from the store, so it is postponed until the rank needs another descriptor.
         owned: dict[StoreConnection, weakref.ref[object]] = process.own(cls, dict)

@@ -210,7 +210,7 @@ def call_program(function: Callable[..., object], *arguments: object) -> object:
         # The coroutine that drives the thread would replace it, and lose the program's line.
         failure = RuntimeError("the program has raised StopIteration")
         raise failure.with_traceback(error.__traceback__) from None
-    except (Exception, SystemExit, Stopped, GreenletExit):
+    except Exception, SystemExit, Stopped, GreenletExit:
         raise
     except BaseException as error:
         thread = current_thread()

@@ -100,7 +100,7 @@ class Transport(_FlowControlMixin):
         channel: Stream,
         sock: Socket,
         site: CallSite,
-        on_lost: Callable[["Transport"], None] | None = None,
+        on_lost: Callable[[Transport], None] | None = None,
     ) -> None:
         """`site` is the line that has connected or listened. It gets the bytes that a Protocol
         receives; those of streams count for the line that reads them.

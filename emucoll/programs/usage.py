@@ -31,7 +31,7 @@ class Usage:
         if 0 < seconds < 2**31:
             self.waits_s.add(round(seconds))
 
-    def update(self, other: "Usage") -> None:
+    def update(self, other: Usage) -> None:
         """Add what another run has used."""
         for name, value in vars(other).items():
             setattr(self, name, getattr(self, name) | value)

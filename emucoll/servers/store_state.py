@@ -20,7 +20,7 @@ import re
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from heapq import nsmallest
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from zlib import crc32
 
 from emucoll.errors import RemoteProtocolError
@@ -38,9 +38,6 @@ from emucoll.wire.tcpstore import (
     pack_nonce,
     pack_number,
 )
-
-Client = TypeVar("Client")
-"""The type of the tokens by which the caller tells clients apart. They must be hashable."""
 
 _STOP_WAITING: Final = bytes((STOP_WAITING,))
 _WAIT_CANCELED: Final = bytes((WAIT_CANCELED,))
@@ -74,7 +71,7 @@ class _Wait:
         self.keys: Sequence[bytes] | set[bytes] = keys
 
 
-class StoreState(Generic[Client]):
+class StoreState[Client]:
     """The state of one store. The caller's tokens, any hashable values, tell its clients apart."""
 
     __slots__ = (

@@ -66,7 +66,7 @@ class Constant(NamedTuple):
     token: object
     classes: set[type]
     """The user's classes whose instances it may hold."""
-    proof: "Inputs | None" = None
+    proof: Inputs | None = None
     """For a function or a class, all that it can read."""
 
 
@@ -139,7 +139,7 @@ class Inputs:
         for value, before in self.mutables.values():
             now = _parts_of(value)
             is_same = operator.eq if isinstance(value, bytearray | np.ndarray) else operator.is_
-            if len(now) != len(before) or not all(map(is_same, now, before)):
+            if len(now) != len(before) or not all(map(is_same, now, before, strict=True)):
                 return False
         return True
 

@@ -129,7 +129,7 @@ class _Record:
 class Sharing:
     """The shared results of a job."""
 
-    current: ClassVar["Sharing | None"] = None
+    current: ClassVar[Sharing | None] = None
 
     def __init__(
         self, slow_s: float = SLOW_S, on_reuse: Callable[[Reuse], None] = lambda _: None
@@ -157,7 +157,7 @@ class Sharing:
 
     @classmethod
     @contextmanager
-    def job(cls) -> Iterator["Sharing"]:
+    def job(cls) -> Iterator[Sharing]:
         """Share among the ranks of one job, whose code must have been loaded."""
         with (sharing := cls.current or cls()).chosen():
             if sharing._is_running:  # such as the dry run that a simulation needs
@@ -431,10 +431,7 @@ def _worth_describing(record: _Record, entry: _Entry) -> float:
 def _namespace_of(frame: FrameType) -> Namespace:
     if frame.f_code.co_name == "<module>":
         return Namespace({}, frame.f_globals)
-    variables = dict(snapshot := frame.f_locals)
-    if type(snapshot) is dict:  # before Python 3.13, it would keep the objects alive
-        snapshot.clear()
-    return Namespace(variables, frame.f_globals)
+    return Namespace(dict(frame.f_locals), frame.f_globals)
 
 
 def _outputs_in(namespace: Namespace, site: Site) -> list[object]:

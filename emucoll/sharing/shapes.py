@@ -35,13 +35,13 @@ class Shape:
 
     kind: type | None
     """None for a container that a rank has made for itself, and has put shared objects into."""
-    items: set["Shape"] = field(default_factory=set)
+    items: set[Shape] = field(default_factory=set)
     """What an iteration yields."""
-    values: set["Shape"] = field(default_factory=set)
+    values: set[Shape] = field(default_factory=set)
     """What a subscript yields."""
-    at: dict[Hashable, set["Shape"]] = field(default_factory=dict)
+    at: dict[Hashable, set[Shape]] = field(default_factory=dict)
     """The same by the subscript, for a record."""
-    attributes: dict[str, set["Shape"]] = field(default_factory=dict)
+    attributes: dict[str, set[Shape]] = field(default_factory=dict)
     is_instance: bool = False
     """Whether its class is the user's."""
 

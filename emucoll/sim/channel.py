@@ -212,7 +212,7 @@ class VirtualChannel(Pollable):
             raise ConnectionClosed("the connection was lost")
 
     @types.coroutine
-    def _drained(self, limit: int) -> Generator[object, None, None]:
+    def _drained(self, limit: int) -> Generator[object]:
         while self._queue and self._queued_bytes > limit:
             yield from wait_writable(self)
         if self._broken:
@@ -272,7 +272,7 @@ class VirtualChannel(Pollable):
         if self.reader is not None:
             self.reader.step()
 
-    def _wait_to_read(self, wanted: int) -> Generator[object, None, None]:
+    def _wait_to_read(self, wanted: int) -> Generator[object]:
         """Wait until `wanted` bytes have arrived and been read, or until no more can arrive. `recv`
         and `recv_some` inline this code, which saves a generator for each message.
         """

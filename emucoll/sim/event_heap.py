@@ -29,7 +29,7 @@ class ListHeap:
     capacity: int
 
     @classmethod
-    def of(cls, heap: npt.NDArray[Any]) -> "ListHeap":
+    def of(cls, heap: npt.NDArray[Any]) -> ListHeap:
         """Return the same heap as in an array, whose order is that of `heapq`."""
         _, scheduled, _, count = heap[0].tolist()
         return cls(heap[1 : 1 + count].tolist(), scheduled, len(heap) - 1)

@@ -213,7 +213,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._schedule_check(queue)
         return timer
 
-    def _schedule_check(self, queue: "_TimeoutQueue") -> None:
+    def _schedule_check(self, queue: _TimeoutQueue) -> None:
         """Schedule a check of `queue` for when its first timeout is due."""
         queue.is_check_scheduled = True
         when = queue.timers[0].when()
@@ -223,7 +223,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         else:
             self.at(when, VirtualLoop._expire_due, self, queue)
 
-    def _expire_due(self, queue: "_TimeoutQueue") -> bool:
+    def _expire_due(self, queue: _TimeoutQueue) -> bool:
         """Let the timeouts of `queue` that are due expire, and return whether there were any."""
         queue.is_check_scheduled = False
         queue.clear_cancelled()

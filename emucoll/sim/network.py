@@ -49,7 +49,7 @@ class VirtualClock:
 class VirtualWorld:
     """The networks of all processes of one run, and the links between them."""
 
-    network_type: ClassVar[Callable[..., "VirtualNetwork"]]
+    network_type: ClassVar[Callable[..., VirtualNetwork]]
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class VirtualWorld:
         self.on_too_many_descriptors: Callable[[VirtualNetwork], None] = lambda network: None
         """Called when a process holds more than `max_descriptors`."""
 
-    def network(self, host: int = 0, cpu: Serial | None = None) -> "VirtualNetwork":
+    def network(self, host: int = 0, cpu: Serial | None = None) -> VirtualNetwork:
         """Return the network as one more process on `host` sees it. `cpu` is given where processes
         share one.
         """
@@ -115,7 +115,7 @@ class VirtualNetwork:
         "world",
     )
     channel_type: ClassVar[type[VirtualChannel]] = VirtualChannel
-    listener_type: ClassVar[Callable[..., "VirtualListener"]]
+    listener_type: ClassVar[Callable[..., VirtualListener]]
 
     def __init__(self, world: VirtualWorld, number: int, host: int, cpu: Serial) -> None:
         """Make the network of process `number` of `world`."""
@@ -140,7 +140,7 @@ class VirtualNetwork:
         """The number of connections and listeners that are open."""
         return len(self.open)
 
-    def hold(self, what: "VirtualChannel | VirtualListener") -> None:
+    def hold(self, what: VirtualChannel | VirtualListener) -> None:
         """Count `what` as one more open descriptor."""
         self.open[what] = None
         if (held := len(self.open)) > self.peak_descriptors:
@@ -150,7 +150,7 @@ class VirtualNetwork:
 
     def listen(
         self, backlog: int = LISTEN_BACKLOG, address: Address | None = None
-    ) -> "VirtualListener":
+    ) -> VirtualListener:
         """See Network.listen. A server that is restarted gives the `address` that it had before."""
         if self._ports > LAST_PORT:
             raise ListenFailed(f"no listener on {self.source}: all ports of this address are taken")
@@ -162,7 +162,7 @@ class VirtualNetwork:
         self.hold(listener)
         return listener
 
-    async def connect(self, address: Address, deadline_s: float) -> "VirtualChannel":
+    async def connect(self, address: Address, deadline_s: float) -> VirtualChannel:
         """See Network.connect."""
         never_inside_drive("Network.connect")
         self.counters.connects += 1
@@ -341,7 +341,7 @@ class _Connecting(Pollable):
         network = self.network
         return not links.has_one_way_rule or links.passes(there, network.host, network.loop.now)
 
-    def _established(self, made: "tuple[VirtualChannel, VirtualListener, float]") -> None:
+    def _established(self, made: tuple[VirtualChannel, VirtualListener, float]) -> None:
         """Hand the connection to both sides: to the process that asked now, and to the listener a
         latency later.
         """
@@ -404,7 +404,7 @@ class VirtualListener(Pollable):
         """
         return self.half_open + len(self.waiting or ()) > self.backlog
 
-    def established(self, channel: "VirtualChannel") -> None:
+    def established(self, channel: VirtualChannel) -> None:
         """Add an established connection to those that wait to be accepted."""
         self.half_open -= 1
         if self._closed:
@@ -418,7 +418,7 @@ class VirtualListener(Pollable):
         if self.reader is not None:
             self.reader.step()
 
-    async def accept(self) -> "VirtualChannel":
+    async def accept(self) -> VirtualChannel:
         """See Listener.accept."""
         never_inside_drive("Listener.accept")
         network = self.network
@@ -437,7 +437,7 @@ class VirtualListener(Pollable):
             await sleep_until(network.loop, network.cpu.spend(network.loop.now, accept_s))
         return channel
 
-    def _accept_s(self, channel: "VirtualChannel") -> float:
+    def _accept_s(self, channel: VirtualChannel) -> float:
         return self.network.costs.accept_s
 
     def close(self) -> None:

@@ -27,7 +27,7 @@ class Piece(NamedTuple):
     seconds.
     """
 
-    before: "Piece | None"
+    before: Piece | None
     until: float
     process: int
     """The number of the process that the piece belongs to."""

@@ -54,7 +54,7 @@ class Band(NamedTuple):
     reach: int
     weights: Floats
 
-    def moving_along(self, k: int) -> "Band":
+    def moving_along(self, k: int) -> Band:
         """Return the band as seen by an observer that moves `k` ranks on with every round, for
         ranks that are all alike.
         """
@@ -64,7 +64,7 @@ class Band(NamedTuple):
         weights[:, first : first + 2 * self.reach + 1] = self.weights
         return Band(reach, weights)
 
-    def then(self, other: "Band") -> "Band":
+    def then(self, other: Band) -> Band:
         """Return the effect of these rounds followed by those of `other`."""
         n, reach = len(self.weights), self.reach + other.reach
         weights = _no_effect(n, reach)

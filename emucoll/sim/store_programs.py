@@ -97,7 +97,7 @@ class Client:
         self._operations.append(Operation(code, self._requests, **fields))
 
     @property
-    def clock(self) -> "Client":
+    def clock(self) -> Client:
         """See Caller.clock."""
         return self
 

@@ -41,7 +41,7 @@ class Teams(NamedTuple):
     """The teams' numbers, which differ within a stage. Only some sleeps of `Client` need them."""
 
     @classmethod
-    def of_equals(cls, clients: Integers, program: Callable[[Client], Program]) -> "Teams":
+    def of_equals(cls, clients: Integers, program: Callable[[Client], Program]) -> Teams:
         """Return one team, in which all run the same program."""
         return cls(clients[None, :], lambda client, _: program(client), np.zeros_like(clients))
 
@@ -154,4 +154,5 @@ def _team_of(client: int, parts: Any) -> Integers:
     """Return the members of a client's team, in the order of their positions."""
     assert parts["number"][client] != _NO_NUMBER, "a team with computed sleeps needs a number"
     members = np.flatnonzero(parts["number"] == parts["number"][client])
-    return members[np.argsort(parts["position"][members])]
+    order: Integers = np.argsort(parts["position"][members])
+    return members[order]

@@ -33,7 +33,7 @@ class Recovery:
     """
 
     @classmethod
-    def of(cls, failures: Sequence[FailureCost], replicas: int, spares: int) -> "Recovery":
+    def of(cls, failures: Sequence[FailureCost], replicas: int, spares: int) -> Recovery:
         """Return the means over at least one failure of a job with so many replicas and spares."""
         stall_s = fmean(failure.stall_s for failure in failures)
         # Capacity is what counts: a spare shortens this time, and evicted replicas lengthen it.

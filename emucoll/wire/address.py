@@ -64,7 +64,7 @@ def pack_address(a: Address) -> bytes:
         return _pack_ipv6(a)
     try:
         return _IPV4.pack(_AF_INET, a[1], _pack_ipv4_host(host))
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise LocalProtocolError(f"host {host!r} is not a numeric IP address") from None
     except StructError as error:
         raise LocalProtocolError(f"port {a.port} of {host} is not in 0..65535") from error

@@ -11,15 +11,11 @@ import math
 from collections.abc import Mapping
 from enum import IntEnum
 from struct import Struct
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 from urllib.parse import unquote
 
 from emucoll.errors import CallFailed, DeadlineExceeded, EmucollError, RemoteProtocolError
 from emucoll.wire.address import Buffer
-
-Asked = TypeVar("Asked")
-Answered = TypeVar("Answered")
-T = TypeVar("T")
 
 _PREFIX = Struct(">BI")
 """The header of each message: whether it is compressed, and its length."""
@@ -72,7 +68,7 @@ _STATUS_OF_HTTP = {
 """
 
 
-class Codec(Protocol[T]):
+class Codec[T](Protocol):
     """Converts one kind of message to bytes and back."""
 
     def pack(self, value: T, /) -> bytes:
@@ -82,7 +78,7 @@ class Codec(Protocol[T]):
         """Return the message that these bytes encode. Raises RemoteProtocolError."""
 
 
-class Method(NamedTuple, Generic[Asked, Answered]):
+class Method[Asked, Answered](NamedTuple):
     """A kind of call: its path, and the codecs of its request and its answer."""
 
     path: str

@@ -182,7 +182,7 @@ class UniqueId(NamedTuple):
         return _UNIQUE_ID.pack(self.magic, pack_address(self.root), self.nranks)
 
     @staticmethod
-    def unpack(data: Buffer) -> "UniqueId":
+    def unpack(data: Buffer) -> UniqueId:
         """Return the id that exactly 128 bytes encode; the padding is ignored.
 
         Raises RemoteProtocolError for another number of bytes or an unusable address.

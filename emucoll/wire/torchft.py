@@ -11,7 +11,7 @@ Source: proto/torchft.proto of torchft, and the bytes that its programs send.
 """
 
 from collections.abc import Callable
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from emucoll.errors import RemoteProtocolError
 from emucoll.wire import protobuf
@@ -149,8 +149,6 @@ class Verdict(NamedTuple):
 
 # Encoding ---------------------------------------------------------------------------------------
 
-M = TypeVar("M", bound=tuple[Any, ...])
-
 
 class _FieldType(NamedTuple):
     """The functions that write and read a field of some type."""
@@ -163,7 +161,7 @@ class _FieldType(NamedTuple):
     repeated: bool = False
 
 
-class Layout(Generic[M]):
+class Layout[M: tuple[Any, ...]]:
     """The encoding of a message. Its fields are those of a NamedTuple, in order and numbered from
     1. As in proto3, a field with its default value is not sent, and unknown fields are ignored.
     """
@@ -209,7 +207,7 @@ class Layout(Generic[M]):
                 value = kind.read(content)
             # The readers do not check wire types. They fail in these ways if they get an integer
             # instead of bytes or the reverse, or text that is not UTF-8.
-            except (TypeError, AttributeError, UnicodeDecodeError):
+            except TypeError, AttributeError, UnicodeDecodeError:
                 name = self._made._fields[number - 1]  # type: ignore[attr-defined]
                 raise RemoteProtocolError(
                     f"{name} of a torchft {self._made.__name__} has the wrong type"
@@ -223,7 +221,7 @@ class Layout(Generic[M]):
         return self._made(*values)
 
 
-class _SingleField(Generic[M]):
+class _SingleField[M: tuple[Any, ...]]:
     """The encoding of a message that has a single field, number 1, which is another message and
     required.
     """

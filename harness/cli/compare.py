@@ -125,7 +125,7 @@ def _run_revisions(
     runs: str,
     repeat: int,
     flame_graph: str | None,
-) -> "Pair":
+) -> Pair:
     """Make the runs of the file `runs` with both revisions, and save their flame graph."""
     from emucoll.harness.results.storage import save_file
     from emucoll.harness.scaling.check.checkouts.worktrees import importing_from_working_tree

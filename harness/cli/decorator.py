@@ -119,7 +119,7 @@ def _share_one_file() -> bool:
     """Return whether stdout and stderr go to the same place, as after `2>&1`."""
     try:
         return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
-    except (AttributeError, OSError, ValueError):  # one of them is closed, or is no file
+    except AttributeError, OSError, ValueError:  # one of them is closed, or is no file
         return False
 
 

@@ -48,7 +48,7 @@ def main() -> None:
     serve(fork_server_socket)
 
 
-def _run_command() -> "socket.socket":
+def _run_command() -> socket.socket:
     """Prepare the process, import the commands, and run one of them. Ends by SystemExit, and
     returns only in the fork server, with the socket on which that receives its requests.
     """
@@ -121,7 +121,7 @@ def _is_importing(frame: FrameType | None) -> bool:
     return False
 
 
-def _repeat_lost_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
+def _repeat_lost_interrupt(unraisable: sys.UnraisableHookArgs) -> None:
     """Repeat a Ctrl-C that Python has swallowed; this is `sys.unraisablehook`.
 
     An exception that is raised while an object is finalized is only printed. If it is a

@@ -43,7 +43,7 @@ def emit(data: bytes) -> None:
                 is_ready_to_write(sys.stdout, READER_GRACE_S)  # called only to wait for room
             unwritten = unwritten[written or 0 :]
         sys.stdout.buffer.flush()
-    except (BrokenPipeError, ValueError):  # ValueError: stdout is closed
+    except BrokenPipeError, ValueError:  # ValueError: stdout is closed
         _redirect_to_devnull(_STDOUT)
     except OSError as error:
         _redirect_to_devnull(_STDOUT)
@@ -60,7 +60,7 @@ def write_stderr(text: str) -> None:
     try:
         sys.stderr.write(fit_for(sys.stderr, text))
         sys.stderr.flush()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         _redirect_to_devnull(_STDERR)
 
 
@@ -142,7 +142,7 @@ def _emit_interruptibly(document: bytes) -> bool:
     return True
 
 
-def try_save_with_chart(result: "MultiSizeResult", folder: str | None, chart_file: str) -> bool:
+def try_save_with_chart(result: MultiSizeResult, folder: str | None, chart_file: str) -> bool:
     """Save a result and its chart, if there is a `folder` for them. If that fails, the result gets
     a warning and False is returned.
     """

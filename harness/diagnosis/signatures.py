@@ -142,7 +142,7 @@ def _shipped_patterns() -> list[_Row]:
     return _load_patterns(files(__package__).joinpath("signatures.toml"))
 
 
-def _load_patterns(file: "str | Traversable") -> list[_Row]:
+def _load_patterns(file: str | Traversable) -> list[_Row]:
     """Return each pattern of a table with its signature. Raises UsageError."""
     prefix = f"the signatures in {quoted(str(file))}"
     try:

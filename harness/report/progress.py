@@ -224,7 +224,7 @@ class _Bar:
     only the stage, the bar, the percentage and the time left remain.
     """
 
-    def __init__(self, out: "_SafeStream") -> None:
+    def __init__(self, out: _SafeStream) -> None:
         """Start the bar on `out`. A narrow terminal gets no elapsed time and no detail."""
         # Imported here: where stderr is no terminal, rich's import would only cost time.
         from rich.console import Console
@@ -312,7 +312,7 @@ class _SafeStream(TextIOBase):
         if self._stream is not None and is_ready_to_write(self._stream):
             try:
                 self._stream.write(text)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self._abandon_stream()
         return len(text)
 
@@ -325,7 +325,7 @@ class _SafeStream(TextIOBase):
         if self._stream is not None:
             try:
                 self._stream.flush()
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self._abandon_stream()
 
     def _abandon_stream(self) -> None:
@@ -360,7 +360,7 @@ def is_ready_to_write(stream: TextIO, patience_s: float = 0.0) -> bool:
     """
     try:
         return bool(select.select([], [stream.fileno()], [], patience_s)[1])
-    except (OSError, ValueError):  # no descriptor, or closed: the write itself will show it
+    except OSError, ValueError:  # no descriptor, or closed: the write itself will show it
         return True
 
 

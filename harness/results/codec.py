@@ -9,7 +9,7 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.escaping import encode_escaped
-from emucoll.harness.results.forward_compatibility import AnyDocument, decode_newer
+from emucoll.harness.results.forward_compatibility import decode_newer
 from emucoll.harness.results.schema import Document, RunResult
 from emucoll.harness.spec.text_files import to_utf8
 
@@ -60,7 +60,7 @@ def read_schema_name(data: bytes) -> str:
         raise UsageError("not a result of emucoll: too deeply nested") from None
 
 
-def decode(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
+def decode[AnyDocument: Document](data: bytes, expected: type[AnyDocument]) -> AnyDocument:
     """Decode the JSON in `data` as a result of the type `expected`.
 
     Values that only a newer release knows are kept, and a warning is added to the result. Raises

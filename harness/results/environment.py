@@ -98,7 +98,7 @@ def _memory_bytes() -> int | None:
     """Return the physical memory in bytes, or None if the system does not reveal it."""
     try:
         return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

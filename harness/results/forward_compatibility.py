@@ -6,7 +6,7 @@ both cases a warning is added to the result. Every other mismatch is an error.
 """
 
 import types
-from typing import Any, Literal, TypeAlias, TypeVar, Union, get_args, get_origin
+from typing import Any, Literal, TypeAlias, Union, get_args, get_origin
 
 import msgspec
 
@@ -25,13 +25,11 @@ _MAX_VALUES_NAMED = 5
 _EMPTY_JSON = (b"null", b"[]", b"{}")
 """JSON values that hold no information."""
 
-AnyDocument = TypeVar("AnyDocument", bound=Document)
-AnyStruct = TypeVar("AnyStruct", bound=msgspec.Struct)
 _Unknown: TypeAlias = dict[str, list[str]]
 """The JSON paths at which each unknown value occurs, by value."""
 
 
-def decode_newer(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
+def decode_newer[AnyDocument: Document](data: bytes, expected: type[AnyDocument]) -> AnyDocument:
     """Decode a result that a newer release wrote, and add a warning that lists the values which
     this release does not know.
 
@@ -161,7 +159,7 @@ def _convert_union(value: Any, members: tuple[Any, ...], json_path: str, unknown
     return msgspec.convert(value, Union[members])  # noqa: UP007 # raises with msgspec's message
 
 
-def _convert_struct(
+def _convert_struct[AnyStruct: msgspec.Struct](
     value: Any, expected: type[AnyStruct], json_path: str, unknown: _Unknown
 ) -> AnyStruct:
     """Convert a JSON object at `json_path` to the struct `expected`, field by field. Values that

@@ -527,7 +527,7 @@ class RunFailed(Exception):
         super().__init__("a run failed")
         self.result = result
 
-    def __reduce__(self) -> tuple[type["RunFailed"], tuple[RunResult]]:
+    def __reduce__(self) -> tuple[type[RunFailed], tuple[RunResult]]:
         return RunFailed, (self.result,)
 
 

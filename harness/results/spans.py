@@ -30,7 +30,7 @@ class Recording:
     (`t`, `cpu_s`, …) an array with one value per sample. Columns that a process cannot measure are
     missing.
     """
-    served: "ServerSpans | None" = None
+    served: ServerSpans | None = None
     """The work of the built-in servers; None if nothing of it was recorded."""
 
 

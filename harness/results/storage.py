@@ -220,7 +220,7 @@ def _has_complete_result(directory: Path) -> bool:
     try:
         _check_regular_file(file)
         error = msgspec.json.decode(file.read_bytes(), type=_ErrorOnly).error
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return False
     return error is None or error.get("code") != ErrorCode.INTERRUPTED
 
@@ -434,7 +434,7 @@ def _check_regular_file(path: Path) -> None:
     """
     try:  # from Python 3.14 on, `exists` would hide errors such as a name that is too long
         mode = path.stat().st_mode
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return
     if not stat.S_ISREG(mode):
         what = "it is a folder" if stat.S_ISDIR(mode) else "it is not a regular file"

@@ -45,7 +45,7 @@ class Statement:
     """A statement, without the blocks that it contains."""
 
     node: ast.stmt
-    parent: "Statement | None"
+    parent: Statement | None
     function: Function | None
     conditions: tuple[Condition, ...]
     """Those within its function."""
@@ -99,7 +99,7 @@ class Module:
                 self.tree = ast.parse(self.source)
             self._dependence = Dependence(self.tree, SIZE_OR_RANK)
             self.statements = list(self._visit(self.tree.body, None, None, ()))
-        except (OSError, SyntaxError, ValueError, RecursionError):
+        except OSError, SyntaxError, ValueError, RecursionError:
             self.source, self.tree, self.statements = b"", ast.Module([], []), []
 
     def _visit(

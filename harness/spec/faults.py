@@ -149,7 +149,7 @@ class RankFault(Fault, frozen=True, kw_only=True, tag="rank"):
     def targets(self) -> list[tuple[str, int]]:
         return [("rank", self.rank)]
 
-    def conflicts_with(self, other: "RankFault") -> bool:
+    def conflicts_with(self, other: RankFault) -> bool:
         """Return whether two faults of the same rank cannot both happen."""
         # `where` is the byte that `corrupt` flips; a rank may corrupt several different ones.
         is_same_kind = (self.what, self.where) == (other.what, other.where)

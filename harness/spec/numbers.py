@@ -11,12 +11,10 @@ import re
 from collections.abc import Callable, Hashable, Iterable
 from fractions import Fraction
 from itertools import chain
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.user_text import normalize_text, quoted
-
-_Value = TypeVar("_Value", bound=Hashable)
 
 MULTIPLES: dict[str, int] = {"K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
 """The factor of each letter that may follow a number of ranks or of bytes."""
@@ -279,9 +277,9 @@ def parse_ranks(text: str) -> tuple[int, ...]:
     return tuple(ranks)
 
 
-def first_repeated(values: Iterable[_Value]) -> _Value | None:
+def first_repeated[Value: Hashable](values: Iterable[Value]) -> Value | None:
     """Return the first value that occurred before; None if all are different."""
-    seen: set[_Value] = set()
+    seen: set[Value] = set()
     for value in values:
         if value in seen:
             return value

@@ -9,7 +9,7 @@ third-party package but msgspec.
 import ipaddress
 import math
 import re
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -58,9 +58,6 @@ _MIN_STAGGER_RATE = 1e-3
 """The lowest rate of `--uid-stagger-rate` apart from 0, in ranks per second."""
 MAX_HOP_DELAY_S = 10.0
 """The longest delay of a message, in seconds. A longer one can't be a network's latency."""
-
-
-AnyFault = TypeVar("AnyFault", bound=Fault)
 
 
 class Spec(msgspec.Struct, frozen=True, kw_only=True):
@@ -214,7 +211,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
         # subclass, such as RankSlow. The struct is frozen, hence `force_setattr`.
         msgspec.structs.force_setattr(self, "inject", tuple(map(as_kind, self.inject)))
 
-    def faults(self, kind: type[AnyFault]) -> list[AnyFault]:
+    def faults[AnyFault: Fault](self, kind: type[AnyFault]) -> list[AnyFault]:
         """Return the injected faults of one class."""
         return [fault for fault in self.inject if isinstance(fault, kind)]
 

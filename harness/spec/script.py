@@ -14,7 +14,7 @@ from emucoll.harness.spec.user_text import quoted
 from emucoll.harness.spec.workload import Metrics, Workload
 
 FORMATION = "script"
-KNOWN_RELEASES = ("2.13", "2.14", "2.15")
+KNOWN_RELEASES = ("2.13", "2.14", "2.15", "2.16")
 """The releases of PyTorch with which the replacements of its internals are tested."""
 MAX_REAL_RANKS = 64
 MAX_RANKS = 1 << 20

@@ -24,7 +24,7 @@ MAX_FILE_BYTES = 1 << 28
 _FIRST_READ_BYTES = 1 << 20
 
 
-def read_text(file: "str | Traversable", error_prefix: str) -> str:
+def read_text(file: str | Traversable, error_prefix: str) -> str:
     """Return the content of a text file. Raises UsageError, which begins with `error_prefix`."""
     path = Path(file) if isinstance(file, str) else file
     try:
@@ -63,7 +63,7 @@ def _has_type(is_type: Callable[[int], bool], path: str | Path) -> bool:
     """
     try:
         return is_type(os.stat(path).st_mode)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error

@@ -50,7 +50,7 @@ def count_as_text(value: object) -> str:
 
 
 def read_toml(
-    file: "str | Traversable", error_prefix: str, float_type: type[float] = WrittenFloat
+    file: str | Traversable, error_prefix: str, float_type: type[float] = WrittenFloat
 ) -> dict[str, Any]:
     """Return the content of a TOML file. Raises UsageError, which begins with `error_prefix`.
 

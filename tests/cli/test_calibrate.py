@@ -148,7 +148,7 @@ class Told:
         side = {"accept": [["an address"], known.ACCEPT], "connect": [known.CONNECT]}
         self._answers = iter(side.get(str(arguments[0]), [LOOPS]))
 
-    def __enter__(self) -> "Told":
+    def __enter__(self) -> Told:
         return self
 
     def __exit__(self, *_: object) -> None:

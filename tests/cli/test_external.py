@@ -22,7 +22,7 @@ RECORD = 64
 RING = ("--allgather", "ring", "--record-bytes", RECORD, "--json")
 
 
-def be(rank: int, rendezvous: Path, *steps: int) -> "subprocess.CompletedProcess[str]":
+def be(rank: int, rendezvous: Path, *steps: int) -> subprocess.CompletedProcess[str]:
     """The example, as one rank."""
     command = [sys.executable, EXAMPLE, rendezvous, *map(str, (rank, RECORD, *steps))]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -124,7 +124,7 @@ def is_interpreter(process: psutil.Process) -> bool:
     """Is it one of its own that forks a run's processes?"""
     try:
         return b"processes.forkserver" in Path(f"/proc/{process.pid}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):  # it has ended since it was listed
+    except FileNotFoundError, ProcessLookupError:  # it has ended since it was listed
         return False
 
 

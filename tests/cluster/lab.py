@@ -81,7 +81,7 @@ class Lab:
             command, env=os.environ | variables, text=True, timeout=PATIENCE_S
         )
 
-    def start(self, name: str, *command: object, **variables: str) -> "subprocess.Popen[bytes]":
+    def start(self, name: str, *command: object, **variables: str) -> subprocess.Popen[bytes]:
         """Start a program on a host. It ends with the lab at the latest."""
         with (self.folder / f"{name}.log").open("ab") as log:
             words, environment = [*self.enter(name), *map(str, command)], os.environ | variables

@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections.abc import Awaitable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import pytest
 
@@ -11,7 +11,6 @@ from emucoll.errors import ConnectionClosed
 from emucoll.net.base import Buffer, Channel, Listener, Network, drive
 from tests.worlds import World, settle
 
-T = TypeVar("T")
 MIB = 1 << 20
 
 
@@ -36,7 +35,7 @@ def noise(count: int, seed: int = 1) -> bytes:
     return random.Random(seed).randbytes(count)
 
 
-async def as_coroutine(wait: Awaitable[T]) -> T:
+async def as_coroutine[T](wait: Awaitable[T]) -> T:
     """The seam promises an Awaitable; a TaskGroup wants a coroutine."""
     return await wait
 

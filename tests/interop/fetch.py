@@ -35,7 +35,7 @@ def fetch_nccl(version: str) -> Path:
 
 NCCL_IN_CI = ("2.18.3", "2.22.3", "2.23.4", "2.28.9", "2.32.3")
 """The releases that the tests of CI need."""
-TORCH = "2.13.0"
+TORCH = "2.16.0"
 """What constraints.txt pins: of CI's registry a CPU build."""
 
 

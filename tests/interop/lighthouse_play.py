@@ -79,7 +79,7 @@ class Played(NamedTuple):
 class _Replica:
     """One that does as it is told, over a connection of its own."""
 
-    def __init__(self, job: "_Job", name: str, client: GrpcClient) -> None:
+    def __init__(self, job: _Job, name: str, client: GrpcClient) -> None:
         self._job = job
         self._name = name
         self._client = client

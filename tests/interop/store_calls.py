@@ -217,7 +217,7 @@ class Recording(dist.Store):
     def wait(self, keys: list[str], *timeout: timedelta) -> None:
         self._forward("wait", keys, *timeout)
 
-    def after(self, action: Callable[["Recording"], object]) -> object:
+    def after(self, action: Callable[[Recording], object]) -> object:
         return action(self), self.calls
 
 

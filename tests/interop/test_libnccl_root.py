@@ -280,7 +280,7 @@ def test_a_stranger_can_end_an_older_root(library: Path, size: int, who: set[str
 def is_open(address: Address) -> bool:
     try:
         connect(address).close()
-    except (ConnectionRefusedError, ConnectionResetError):
+    except ConnectionRefusedError, ConnectionResetError:
         return False
     return True
 

@@ -88,7 +88,7 @@ def real_agent(node: int, port: int, log: Path, environment: dict[str, str]) -> 
         kill_node(agent)
 
 
-def kill_node(agent: "subprocess.Popen[bytes]") -> None:
+def kill_node(agent: subprocess.Popen[bytes]) -> None:
     if agent.poll() is None:
         agent.send_signal(signal.SIGSTOP)  # so that it starts no further worker
         for worker in psutil.Process(agent.pid).children():

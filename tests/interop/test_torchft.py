@@ -109,13 +109,13 @@ def test_a_view_of_three_and_a_death(coordinator: TorchftProcess) -> None:
                 for client, member in zip(replicas, members, strict=True)
             ]
             for _ in range(2):
-                views = await asyncio.gather(*map(ask, replicas, members))
+                views = await asyncio.gather(*map(ask, replicas, members, strict=False))
                 assert len(set(views)) == 1
                 assert views[0].quorum_id == 1
                 assert list(views[0].participants) == passed_on
             beats[2].cancel()
             replicas[2].close()
-            views = await asyncio.gather(*map(ask, replicas[:2], members))
+            views = await asyncio.gather(*map(ask, replicas[:2], members, strict=False))
             assert views[0].quorum_id == 2
             assert list(views[0].participants) == passed_on[:2]
             assert not beats[0].done(), "a heartbeat failed"
@@ -132,7 +132,7 @@ def test_megabytes_both_ways(coordinator: TorchftProcess) -> None:
     async def main(network: Network) -> None:
         async with clients(network, coordinator.address, 2) as replicas:
             members = [QuorumMember(each[0], data=each) for each in data]
-            for view in await asyncio.gather(*map(ask, replicas, members)):
+            for view in await asyncio.gather(*map(ask, replicas, members, strict=False)):
                 assert [member.data for member in view.participants] == data
 
     run(main)

@@ -41,7 +41,7 @@ class Script(NamedTuple):
     end_s: float
     limits: Limits = Limits(2, join_timeout_s=0.5, heartbeat_timeout_s=0.4)
 
-    def slower(self, times: int) -> "Script":
+    def slower(self, times: int) -> Script:
         """The same, with more time for everything."""
         return Script(
             [move._replace(at_s=move.at_s * times) for move in self.moves],

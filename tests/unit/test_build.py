@@ -18,7 +18,7 @@ def sources(tmp_path: Path) -> Path:
     return copy_sources(tmp_path / "sources", links_as_text=True)
 
 
-def build(sources: Path, kind: str) -> "subprocess.CompletedProcess[str]":
+def build(sources: Path, kind: str) -> subprocess.CompletedProcess[str]:
     """Call the build backend as pip does. `kind` is wheel, editable or sdist."""
     program = f"import hatchling.build; hatchling.build.build_{kind}('dist')"
     return subprocess.run(

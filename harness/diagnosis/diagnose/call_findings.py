@@ -31,7 +31,7 @@ class Suspicion(NamedTuple):
     finding: Finding
     calls: Mapping[int, RecordedCall]
 
-    def amend(self, **fields: Any) -> "Suspicion":
+    def amend(self, **fields: Any) -> Suspicion:
         """Return a copy whose finding has other values in these fields."""
         return self._replace(finding=self.finding._replace(**fields))
 

@@ -158,7 +158,7 @@ class Event(msgspec.Struct, gc=False, kw_only=True):
         """Return whether the message has matched the signature with this name."""
         return self.recognized is not None and self.recognized.signature.name == name
 
-    def precedes(self, other: "Event") -> bool:
+    def precedes(self, other: Event) -> bool:
         """Return whether this event is known to have come first, by time or by place in a file."""
         first_s, second_s = self.time_s, other.time_s
         # Launchers print whole seconds, so closer times prove nothing.

@@ -77,9 +77,9 @@ class Member:
     """True if no line names the rank's communicator, and it was assigned to the only one that it
     can belong to.
     """
-    communicator: "Communicator | None" = None
+    communicator: Communicator | None = None
     """The communicator that the rank belongs to."""
-    process: "Process | None" = None
+    process: Process | None = None
     children: tuple[str, ...] = ()
     """The addresses of the communicators that were split from this one, in order. NCCL 2.23 does
     not print the number of a split, so it is counted here.
@@ -150,7 +150,7 @@ class Communicator:
     collected in one communicator, and its members are numbered in the order of the lines.
     """
     comm_id: str | None = None
-    parent: "Communicator | None" = None
+    parent: Communicator | None = None
     is_child: bool = False
     color: int | None = None
     child_count: int | None = None

@@ -110,7 +110,7 @@ class Member:
     """A file, or a member of an archive. It has no stream if it was skipped."""
 
     name: str
-    stream: "Stream | None" = None
+    stream: Stream | None = None
     why_skipped: str | None = None
     layers: tuple[_Layer, ...] = ()
     """What the stream passes through since the innermost archive, the outermost first."""

@@ -112,7 +112,7 @@ class ThreadResolver:
         """Return whether there are so few lines of this process that it may never have existed."""
         return self._lines[origin.tag, origin.host, origin.pid] <= MAX_ACCIDENTAL_LINES
 
-    def _resolve_writers(self, same_ids: Sequence[Writer], host_names: "_HostNames") -> None:
+    def _resolve_writers(self, same_ids: Sequence[Writer], host_names: _HostNames) -> None:
         """Find the real thread of each writer in `same_ids`, which all have one process id and
         thread id: first its host, then its launcher's label (tag). The thread is None if either is
         ambiguous.
@@ -188,7 +188,7 @@ class _HostNames:
         }
 
     def resolve_host(
-        self, name: str, hosts: Mapping[str, _Host], endings: "_HostSuffixIndex"
+        self, name: str, hosts: Mapping[str, _Host], endings: _HostSuffixIndex
     ) -> str | None:
         """Return the real host for which the possibly garbled `name` stands, or None if several are
         possible. `hosts` has the names in lines with the same process and thread ids; it is empty

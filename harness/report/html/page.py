@@ -52,7 +52,7 @@ def render_html(report: Report | Page) -> str:
 
 
 @cache
-def _page_template() -> "Template":
+def _page_template() -> Template:
     """Compile the page's template, which takes longer than filling it. Raises ImportError."""
     from jinja2 import Environment, PackageLoader, StrictUndefined
 

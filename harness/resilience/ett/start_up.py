@@ -98,7 +98,7 @@ def failure_warnings(spec: ProjectSpec) -> list[RunWarning]:
 
 
 @lru_cache(maxsize=4096)
-def _cached_projection(encoded_spec: bytes) -> "Times":
+def _cached_projection(encoded_spec: bytes) -> Times:
     """A projection takes long, and every random sample of the other inputs asks for the same."""
     # Imported here since it loads scipy and the simulation, which takes long.
     from emucoll.harness.scaling.project import projection

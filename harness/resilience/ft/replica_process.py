@@ -9,7 +9,7 @@ import random
 import signal
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -30,8 +30,6 @@ from emucoll.net.waits import DirectTask
 from emucoll.rank import Rank
 from emucoll.trace import Unmetered
 from emucoll.wire.address import unpack_address
-
-T = TypeVar("T")
 
 
 async def _run_replica(rpc: RpcClient, setup: messages.ReplicaSetup) -> None:
@@ -146,7 +144,7 @@ async def _train(
         network.close()
 
 
-async def run_unless_failed(
+async def run_unless_failed[T](
     coroutine: Coroutine[Any, Any, T], dependencies: Sequence[asyncio.Future[Any]]
 ) -> T:
     """Return the result of `coroutine`. If one of the tasks in `dependencies` fails first,

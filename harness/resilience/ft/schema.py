@@ -36,9 +36,9 @@ class StallParts(msgspec.Struct, frozen=True):
         """The seconds of all causes together."""
         return float(sum(astuple(self)))
 
-    def __add__(self, other: "StallParts") -> "StallParts":
+    def __add__(self, other: StallParts) -> StallParts:
         """Add two stalls, cause by cause."""
-        return StallParts(*map(operator.add, astuple(self), astuple(other)))
+        return StallParts(*map(operator.add, astuple(self), astuple(other), strict=True))
 
 
 class ReplicaFailure(msgspec.Struct, frozen=True, kw_only=True):

@@ -51,7 +51,7 @@ class Period:
         """The length of the period in seconds."""
         return sum(self.seconds.values())
 
-    def absorb(self, later: "Period") -> None:
+    def absorb(self, later: Period) -> None:
         """Add the period that follows to this one. A period in which no step was worked on has None
         as its first and last step.
         """

@@ -45,7 +45,7 @@ class IssuedView:
         """The replica numbers of the members."""
         return tuple(replica for replica, _ in self.members)
 
-    def shares_member(self, other: "IssuedView") -> bool:
+    def shares_member(self, other: IssuedView) -> bool:
         """Return whether a process is in both views, and so can carry on the job's state. A replica
         that was restarted in between has lost the state and does not count.
         """

@@ -27,7 +27,7 @@ class Order(NamedTuple):
         """Return the value of this term."""
         return float(n**self.power * math.log2(n) ** self.logs)
 
-    def times(self, other: "Order") -> "Order":
+    def times(self, other: Order) -> Order:
         """Return the growth of a product."""
         return Order(round(self.power + other.power, 2), self.logs + other.logs)
 
@@ -65,11 +65,11 @@ class Amount(NamedTuple):
     """If false, the data do not tell the amount within a factor of 3."""
 
     @classmethod
-    def exactly(cls, value: float) -> "Amount":
+    def exactly(cls, value: float) -> Amount:
         """Return an amount that is known."""
         return cls(value, value, value)
 
-    def times(self, other: "Amount") -> "Amount":
+    def times(self, other: Amount) -> Amount:
         """Return the product of two amounts whose errors are independent."""
         value = self.value * other.value
         is_supported = self.is_supported and other.is_supported
@@ -79,7 +79,7 @@ class Amount(NamedTuple):
         above = math.hypot(math.log(self.high / self.value), math.log(other.high / other.value))
         return Amount(value / math.exp(below), value, value * math.exp(above), is_supported)
 
-    def scaled_to(self, value: float) -> "Amount":
+    def scaled_to(self, value: float) -> Amount:
         """Return another amount that is as uncertain as this one."""
         if self.low == self.high or not self.value:
             return Amount(value, value, value, self.is_supported)
@@ -150,11 +150,11 @@ class Curve:
         """Return the likeliest value for `n` ranks."""
         return self.estimate(n).value
 
-    def times(self, other: "Curve") -> "Curve":
+    def times(self, other: Curve) -> Curve:
         """Return the product of two amounts."""
         exponent = None
         if self.exponent is not None and other.exponent is not None:
-            exponent = Exponent(*map(operator.add, self.exponent, other.exponent))
+            exponent = Exponent(*map(operator.add, self.exponent, other.exponent, strict=True))
         return Curve(
             lambda n: self.estimate(n).times(other.estimate(n)),
             self.order.times(other.order),

@@ -17,7 +17,7 @@ class SpanTree:
     name: str
     begin: int
     end: int
-    within: list["SpanTree"]
+    within: list[SpanTree]
 
 
 def nest_spans(spans: Iterable[tuple[str, int, int]]) -> list[list[SpanTree]]:

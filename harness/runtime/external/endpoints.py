@@ -68,7 +68,7 @@ def _is_listening(address: Address) -> bool:
                         break
                     if local_address in matching:
                         return True
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return True
     return False
 

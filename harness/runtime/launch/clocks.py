@@ -6,7 +6,7 @@ trip. It is measured before and after the run, and half of the difference is unc
 
 import math
 from collections.abc import Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
@@ -14,8 +14,6 @@ from msgspec.structs import replace
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.rpc import messages
-
-_Report = TypeVar("_Report", messages.Finished, messages.ServerReport)
 
 
 class Offset(NamedTuple):
@@ -76,7 +74,9 @@ def _delay_gather(gather: messages.AllGatherResults, late_s: float) -> messages.
     return replace(gather, began_s=gather.began_s + late_s, ended_s=gather.ended_s + late_s)
 
 
-def _shift_recording(report: _Report, offset: Offset) -> _Report:
+def _shift_recording[Report: (messages.Finished, messages.ServerReport)](
+    report: Report, offset: Offset
+) -> Report:
     """Return a report whose spans and samples are on the controller's clock."""
     spans, series = report.spans, dict(report.series)
     if spans is not None:

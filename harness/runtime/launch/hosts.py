@@ -9,7 +9,6 @@ import signal
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import zmq.asyncio
 
@@ -37,13 +36,6 @@ ROUND_TRIPS = 8
 END_TIMEOUT_S, SHORT_END_TIMEOUT_S = 4.0, 1.0
 """The seconds that launchers have to end by themselves: usually, and if a host is missing."""
 HEARTBEAT_TIMEOUT_S = MAX_MISSED_HEARTBEATS * HEARTBEAT_S
-_Answer = TypeVar(
-    "_Answer",
-    host_messages.HostFacts,
-    host_messages.ConnectionFailures,
-    host_messages.Pong,
-    host_messages.LibraryPrepared,
-)
 
 
 class RemoteProcess(Process):
@@ -160,7 +152,14 @@ class RemoteSite:
             "--launch-timeout."
         )
 
-    async def ask(self, name: str, request: messages.AnyMessage, kind: type[_Answer]) -> _Answer:
+    async def ask[
+        Answer: (
+            host_messages.HostFacts,
+            host_messages.ConnectionFailures,
+            host_messages.Pong,
+            host_messages.LibraryPrepared,
+        )
+    ](self, name: str, request: messages.AnyMessage, kind: type[Answer]) -> Answer:
         """Send a host a request, and return its answer of type `kind`. Raises HarnessError if any
         host is lost.
         """

@@ -170,7 +170,7 @@ def _module_digest(name: str) -> str | None:
         if spec is None or spec.origin is None:
             return None
         return hashlib.blake2s(Path(spec.origin).read_bytes(), digest_size=4).hexdigest()
-    except (ImportError, OSError, ValueError):
+    except ImportError, OSError, ValueError:
         return None
 
 

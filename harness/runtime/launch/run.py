@@ -8,7 +8,6 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
-from typing import TypeVar
 
 import zmq.asyncio
 from msgspec.structs import replace
@@ -50,7 +49,6 @@ _NOT_SHARED = (
     "discarded, so ranks do not see the files that those of other workers write. To share a folder "
     f"for real, name it in {DIRECT_VARIABLE} on all hosts."
 )
-_T = TypeVar("_T")
 
 
 def run(spec: Spec, progress: Progress) -> RunResult:
@@ -78,7 +76,7 @@ def preflight(resolved: Resolved) -> Distribution:
     return with_hosts(spec, lambda site: _probe_and_distribute(site, resolved, progress=None))
 
 
-def with_hosts(spec: Spec, work: Callable[[RemoteSite], Awaitable[_T]]) -> _T:
+def with_hosts[T](spec: Spec, work: Callable[[RemoteSite], Awaitable[T]]) -> T:
     """Run `work` in a new event loop with a site for the spec's hosts, and stop the hosts
     afterwards. Raises KeyboardInterrupt for a signal that no controller has handled.
     """
@@ -87,7 +85,7 @@ def with_hosts(spec: Spec, work: Callable[[RemoteSite], Awaitable[_T]]) -> _T:
     if ipaddress.ip_address(bind).is_loopback:  # other hosts could not reach it
         bind = probe.controller_address(launch.network)
 
-    async def main() -> _T:
+    async def main() -> T:
         loop = asyncio.get_running_loop()
         with zmq.asyncio.Context() as context:
             site = RemoteSite(context, launch, bind)

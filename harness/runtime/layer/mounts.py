@@ -51,7 +51,7 @@ class Namespace(NamedTuple):
     root: int
 
     @classmethod
-    def of(cls, process: str) -> "Namespace":
+    def of(cls, process: str) -> Namespace:
         """Open that of a process, which is named as in /proc."""
         own, other = (posix.readlink(f"/proc/{name}/ns/user") for name in ("self", process))
         return cls(

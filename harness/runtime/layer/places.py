@@ -46,7 +46,7 @@ def _caches() -> Iterator[str]:
     yield from (f"{cache}/torch_extensions", f"{cache}/emucoll")
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
+    except KeyError, OSError:  # a container's user may have no name
         user = f"uid_{os.getuid()}"
     yield f"{tempfile.gettempdir()}/torchinductor_{user}"
     yield from filter(None, map(variables.get, _CACHE_VARIABLES))

@@ -70,11 +70,11 @@ class Confinement(NamedTuple):
         """True if native code cannot change the real files."""
         return self.has_namespace or bool(self.writable)
 
-    def without_namespace(self) -> "Confinement":
+    def without_namespace(self) -> Confinement:
         """Return what is left for a process that is outside of it."""
         return Confinement(caches=self.caches) if self.has_namespace else self
 
-    def without_overlays(self, reasons: dict[str, str]) -> "Confinement":
+    def without_overlays(self, reasons: dict[str, str]) -> Confinement:
         """Return the same with these folders read-only."""
         folders = tuple(folder for folder in self.folders if folder not in reasons)
         rest = self._replace(folders=folders, read_only=(*self.read_only, *reasons.items()))
@@ -289,7 +289,7 @@ class View:
             location = self._location(tree, path)
             try:
                 status = posix.lstat(location)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
             mode = status.st_mode
             if not stat.S_ISDIR(mode):

@@ -53,7 +53,7 @@ _PARENT_VARIABLE = "_EMUCOLL_LAYERS"
 """Names the folder of a command for its other processes, which may be killed and leave theirs."""
 _TEMPORARY_PREFIX = "emucoll-files-"
 """That of the folder that stands in for a state folder which cannot be written to."""
-_current: ContextVar["Workspace | None"] = ContextVar("workspace", default=None)
+_current: ContextVar[Workspace | None] = ContextVar("workspace", default=None)
 
 
 class Workspace:

@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from emucoll.harness.formatting import pluralize
 from emucoll.harness.runtime.library import events
@@ -43,7 +43,6 @@ _BLAME_ORDER = (
 """Of failures that come together, the earlier kind is more likely the cause."""
 _NO_COLOR = -1
 """NCCL_SPLIT_NOCOLOR, for a rank that is in no group."""
-_Answer = TypeVar("_Answer", bound=events.Event)
 
 
 class _Stopped(Exception):
@@ -278,12 +277,12 @@ class LibraryController:
             dict.fromkeys(self._processes, LibraryCall(line="usage")), events.Usage
         )
 
-    async def _ask(
+    async def _ask[Answer: events.Event](
         self,
         requests: Mapping[str, events.Request],
-        answer_type: type[_Answer],
+        answer_type: type[Answer],
         despite_failure: bool = False,
-    ) -> dict[str, _Answer]:
+    ) -> dict[str, Answer]:
         """Send the requests, and return each process's answer. Raises _Stopped."""
         self._answers, self._awaited, self._awaited_type = {}, set(requests), answer_type
         if self._failures and not despite_failure:
@@ -297,15 +296,15 @@ class LibraryController:
             raise _Stopped
         return self._answers_of(answer_type)
 
-    async def _ask_those_left(
-        self, requests: Mapping[str, events.Request], answer_type: type[_Answer], timeout_s: float
-    ) -> dict[str, _Answer]:
+    async def _ask_those_left[Answer: events.Event](
+        self, requests: Mapping[str, events.Request], answer_type: type[Answer], timeout_s: float
+    ) -> dict[str, Answer]:
         """Send the requests, and return the answers that come in time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._ask(requests, answer_type, despite_failure=True)
         return self._answers_of(answer_type)
 
-    def _answers_of(self, answer_type: type[_Answer]) -> dict[str, _Answer]:
+    def _answers_of[Answer: events.Event](self, answer_type: type[Answer]) -> dict[str, Answer]:
         answers = self._answers.items()
         return {name: answer for name, answer in answers if isinstance(answer, answer_type)}

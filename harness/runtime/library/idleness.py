@@ -46,7 +46,7 @@ def _cpu_seconds(pid: int) -> float | None:
     """Return the CPU time of a process; None if it has ended, or a debugger or signal holds it."""
     try:
         state, *fields = _read_status(Path(f"/proc/{pid}"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     user_ticks, system_ticks = map(int, fields[10:12])
     return None if state in b"Tt" else (user_ticks + system_ticks) / os.sysconf("SC_CLK_TCK")

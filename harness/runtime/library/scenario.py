@@ -11,7 +11,7 @@ import signal
 import sys
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack, closing, suppress
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 import msgspec
 
@@ -33,7 +33,6 @@ _POLL_S, _WAITING_POLLS, _SILENT_POLLS = 0.1, 4, 50
 """A rank counts as blocked if it waits for a socket in so many polls in a row, or logs nothing in
 so many. Older releases wait in another thread than the calling one, which alone is asked.
 """
-_Answer = TypeVar("_Answer", bound=events.Event)
 
 
 class Calls(msgspec.Struct, frozen=True, tag=True):
@@ -170,9 +169,9 @@ class _ScenarioProcesses:
             log = (await self._ask({name: events.ReadLog()}, events.Log))[name].text
             silent_polls, last_log = silent_polls + 1 if log == last_log else 0, log
 
-    async def _ask(
-        self, requests: Mapping[str, events.Request], answer_type: type[_Answer]
-    ) -> dict[str, _Answer]:
+    async def _ask[Answer: events.Event](
+        self, requests: Mapping[str, events.Request], answer_type: type[Answer]
+    ) -> dict[str, Answer]:
         """Send the requests, and return the answers. Raises HarnessError if one cannot come."""
         for name, request in requests.items():
             self._send(name, request, answer_type)
@@ -198,7 +197,7 @@ class _ScenarioProcesses:
     def _request(self, line: str) -> events.LibraryCall:
         return events.LibraryCall(line=line.replace(UNIQUE_ID, self._unique_id))
 
-    def _event(self, name: str, event_type: type[_Answer]) -> _Answer:
+    def _event[Answer: events.Event](self, name: str, event_type: type[Answer]) -> Answer:
         event = self._latest[name, event_type]
         assert isinstance(event, event_type)
         return event

@@ -40,8 +40,6 @@ from emucoll.programs.usage import calling_line
 
 _MAX_COPY_BYTES = 1 << 26
 """Limits the memory that a copy takes. The kernel, too, may copy less than it was asked to."""
-_FICLONE = 0x40049409
-"""From linux/fs.h. `fcntl` has it only since Python 3.12."""
 _LOCK_POLL_S = 0.1
 _UNLAYERED_FOR_S = 0.05
 """Code that polls a file may notice this much later that another program has replaced it."""
@@ -197,7 +195,9 @@ class LayerCalls:
 
     def control(self, original: Any, file: Any, request: int, /, *arguments: Any) -> Any:
         """Refuse to clone a file, as many file systems do. The caller then has to copy it."""
-        if request == _FICLONE and self._path_of(file if isinstance(file, int) else file.fileno()):
+        if request == fcntl.FICLONE and self._path_of(
+            file if isinstance(file, int) else file.fileno()
+        ):
             raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
         return original(file, request, *arguments)
 
@@ -328,7 +328,7 @@ def _read_for_copy(descriptor: int, count: int, offset: int | None) -> bytes:
     return posix.pread(descriptor, count, offset)
 
 
-def _flush(reference: "weakref.ref[Any]") -> None:
+def _flush(reference: weakref.ref[Any]) -> None:
     file = reference()
     if file is not None and not file.closed:
         file.flush()

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from emucoll.errors import HarnessError
 from emucoll.guard import Guard
@@ -27,7 +27,6 @@ from emucoll.harness.runtime.processes.file_protection import Protection, protec
 from emucoll.harness.runtime.processes.signals import postpone_signals
 from emucoll.harness.spec.options.remarks import collecting_remarks, remark
 
-ResultT = TypeVar("ResultT")
 Progress = Callable[[str, float, str], None]
 _PR_SET_PDEATHSIG = 1
 
@@ -46,7 +45,7 @@ class _ForwardedStream(io.TextIOBase):
         return self._descriptor
 
 
-def call_in_fork(
+def call_in_fork[ResultT](
     function: Callable[[Progress], ResultT], progress: Progress | None, wanted: Protection
 ) -> ResultT:
     """Return `function(progress)`, or raise its exception. Ctrl-C reaches it as it would here."""

@@ -1,7 +1,6 @@
 """What the processes of a controller have in common, whatever their role."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.processes.event_loop import run_loop
@@ -11,10 +10,8 @@ from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.rpc.messages import Stop
 from emucoll.net.counters import Counters
 
-SetupT = TypeVar("SetupT")
 
-
-def run_process(
+def run_process[SetupT](
     endpoint: str,
     name: str,
     setup_type: type[SetupT],

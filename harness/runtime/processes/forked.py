@@ -25,7 +25,7 @@ class ForkedProcess:
     `Helper` uses.
     """
 
-    _all: ClassVar["weakref.WeakSet[ForkedProcess]"] = weakref.WeakSet()
+    _all: ClassVar[weakref.WeakSet[ForkedProcess]] = weakref.WeakSet()
 
     def __init__(self, main: Callable[[], None], log: IO[bytes]) -> None:
         """Call `main` in a new process whose stderr goes to `log`. Raises OSError."""
@@ -55,7 +55,7 @@ class ForkedProcess:
             other.stdout.close()
         for target, descriptor in enumerate(streams):
             os.dup2(descriptor, target)
-        sys.stdin, sys.stdout, sys.stderr = map(os.fdopen, (0, 1, 2), "rww")
+        sys.stdin, sys.stdout, sys.stderr = map(os.fdopen, (0, 1, 2), "rww", strict=True)
         main()
 
     def poll(self) -> int | None:

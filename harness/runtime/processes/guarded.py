@@ -35,7 +35,7 @@ class GuardedChild:
         self.helper = start()
         self._cpu_s = 0.0
 
-    def __enter__(self) -> "GuardedChild":
+    def __enter__(self) -> GuardedChild:
         """Return the child itself."""
         return self
 

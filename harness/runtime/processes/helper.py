@@ -72,7 +72,7 @@ class Helper:
         *arguments: object,
         cleans_up: bool = False,
         has_own_seed: bool = False,
-        fork: "Callable[[IO[bytes]], ForkedProcess] | None" = None,
+        fork: Callable[[IO[bytes]], ForkedProcess] | None = None,
     ) -> None:
         """Start `python -m module arguments`, with pipes to its stdin and stdout, and its stderr in
         a temporary file. `cleans_up` says that it has something to do when its stdin is closed,
@@ -94,7 +94,7 @@ class Helper:
                 raise HarnessError(f"{module} could not be started: {error.strerror}") from None
             stack.pop_all()  # it has started: from here on `__exit__` cleans up
 
-    def __enter__(self) -> "Helper":
+    def __enter__(self) -> Helper:
         """Return the helper itself."""
         return self
 

@@ -18,7 +18,7 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 from threading import Condition
 from time import monotonic
-from typing import Any, NamedTuple, NoReturn, TypeVar, get_type_hints
+from typing import Any, NamedTuple, NoReturn, get_type_hints
 
 import msgspec
 import numpy as np
@@ -42,8 +42,6 @@ REQUEST_TIMEOUT_S = 2 * MAX_CPU_S
 """The seconds after which a request fails, even if its process only waits."""
 _COMPILING = "compiling"
 """What a process sends before its reply, when it begins to wait for the compiler."""
-RequestT = TypeVar("RequestT")
-ResultT = TypeVar("ResultT")
 
 
 class Limits(NamedTuple):
@@ -66,7 +64,7 @@ class ProcessPool(ExitStack):
         self._children: list[GuardedChild] = []
         self._child_by_key: dict[Hashable, GuardedChild] = {}
 
-    def map(
+    def map[RequestT, ResultT](
         self,
         function: Callable[[RequestT], ResultT],
         requests: Sequence[RequestT],
@@ -178,7 +176,7 @@ def _to_json_value(value: object) -> Any:
     return msgspec.to_builtins(value, enc_hook=np.ndarray.tolist)
 
 
-def _from_json_value(value: object, target_type: type[ResultT]) -> ResultT:
+def _from_json_value[ResultT](value: object, target_type: type[ResultT]) -> ResultT:
     """Undo `_to_json_value`."""
     return msgspec.convert(
         value,

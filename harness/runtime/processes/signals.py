@@ -61,7 +61,7 @@ def postpone_signals() -> Iterator[None]:
 
 
 @contextmanager
-def interrupt_between_events(loop: "VirtualLoop", end: Callable[[], object]) -> Iterator[None]:
+def interrupt_between_events(loop: VirtualLoop, end: Callable[[], object]) -> Iterator[None]:
     """Call `end` at the first signal within the block, but only when `loop` has finished its
     current event. An exception in the middle of an event could leave a rank half resumed.
 

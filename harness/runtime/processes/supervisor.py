@@ -8,24 +8,22 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from typing import Any, TypeVar
+from typing import Any
 
 from emucoll.harness.runtime.processes.children import Process
 from emucoll.harness.runtime.processes.signals import postpone_signals, record_signals
 from emucoll.harness.runtime.processes.site import Site
 from emucoll.harness.runtime.rpc.messages import AnyMessage, Stop
 
-_T = TypeVar("_T")
 
-
-def run_controller(main: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+def run_controller[T](main: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Like `asyncio.run(main())`, but a signal waits until the task has started, and while the
     event loop is closed. A loop that is interrupted halfway prints a traceback when it is
     collected, or waits forever for a task whose first step it has lost.
     """
     runner, starting = asyncio.Runner(), ExitStack()
 
-    async def start() -> _T:
+    async def start() -> T:
         starting.close()
         return await main()
 

@@ -94,8 +94,7 @@ def _follow_awaits(coroutine: object) -> Iterator[FrameType]:
             chains = (list(_follow_awaits(inner)) for inner in stepped)
             yield from next(filter(None, chains), ())
             return
-        # Python 3.11 gives comprehensions a frame.
-        if not frame.f_code.co_name.endswith("comp>") and frame.f_code is not counted_call.__code__:
+        if frame.f_code is not counted_call.__code__:
             yield frame
         if frame.f_code is run_thread.__code__:  # a program's thread has a stack of its own
             thread = frame.f_locals["thread"]

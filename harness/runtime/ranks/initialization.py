@@ -64,7 +64,7 @@ class GatherCall:
     ended_s: float = 0.0
 
     @classmethod
-    def of(cls, gather: Gather, table: RecordTable, steps: int | None, ranks: int) -> "GatherCall":
+    def of(cls, gather: Gather, table: RecordTable, steps: int | None, ranks: int) -> GatherCall:
         """Return the call of `gather` by `ranks` ranks, whose records are those of `table`."""
         if gather.is_coroutine:
             return cls(gather, table, WrongBlocks(), None, ranks)
@@ -232,8 +232,8 @@ class Initialization:
             )
             for listener, offset in gather.addresses:  # real addresses replace the derived bytes
                 assert addresses is not None, "the controller has everybody's address"
-                columns = np.frombuffer(addresses, dtype=np.uint8)
-                columns = columns.reshape(-1, len(plan.published), ADDRESS_BYTES)
+                shape = (-1, len(plan.published), ADDRESS_BYTES)
+                columns = np.frombuffer(addresses, dtype=np.uint8).reshape(shape)
                 table.lay_over(columns[:, plan.published.index(listener)], offset, first_rank)
             # Other programs make their own records: the first copy that arrives counts as right.
             table.unknown.update(spec.external_ranks)

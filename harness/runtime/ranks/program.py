@@ -3,7 +3,6 @@ did.
 """
 
 import linecache
-import re
 from collections.abc import Awaitable, Callable
 
 from emucoll.harness.results.program import ProgramCall
@@ -17,9 +16,6 @@ from emucoll.programs.ports import PortTable
 from emucoll.programs.process import Shared
 from emucoll.programs.run import ProgramRun
 from emucoll.rank import Job, Rank
-
-_COMPREHENSIONS = re.compile(r"(\.<locals>)?\.<(list|set|dict)comp>")
-"""Python 3.11 names these as functions of their own, and later releases do not."""
 
 
 class ProgramRanks(ProgramRun):
@@ -78,7 +74,7 @@ def describe_site(site: CallSite) -> ProgramCall:
     return ProgramCall(
         file=short_path(file),
         line=site.line,
-        function=_COMPREHENSIONS.sub("", site.code.co_qualname),
+        function=site.code.co_qualname,
         operation=site.operation,
         code=linecache.getline(file, site.line).strip() or None,
         calls=site.calls,

@@ -20,7 +20,7 @@ _UNREPORTED_PHASES = frozenset({IDLE, "loop", NEVER_STARTED, EXTERNAL})
 def report_ranks(
     trace: Trace,
     initialization: Initialization,
-    totals: "array[float]",
+    totals: array[float],
     work: Work,
     *,
     ranks: int,

@@ -8,7 +8,6 @@ changes. Over sockets, two ends belong together if they have the same addresses,
 import errno
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from typing import TypeVar
 
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.runtime.rpc.messages import RingEnd, RingSide
@@ -16,11 +15,12 @@ from emucoll.net.tcp_channel import TcpChannel
 from emucoll.rank import Ring
 from emucoll.sim.channel import VirtualChannel
 
-ChannelT = TypeVar("ChannelT", TcpChannel, VirtualChannel)
 _KINDS = (TcpChannel, VirtualChannel)
 
 
-def unwrap(channel: object, kind: type[ChannelT]) -> ChannelT | None:
+def unwrap[ChannelT: (TcpChannel, VirtualChannel)](
+    channel: object, kind: type[ChannelT]
+) -> ChannelT | None:
     """Return a connection, or the only one among the attributes of the user's wrapper around it."""
     if isinstance(channel, kind):
         return channel

@@ -135,5 +135,5 @@ def request_stacks(pid: int) -> Stacks:
             raise HarnessError(
                 f"process {pid} did not answer within {ANSWER_TIMEOUT_S:g} s. It may be stopped."
             ) from None
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             raise HarnessError(f"process {pid} ended before it had answered") from None

@@ -146,7 +146,7 @@ class ServerReport(Message, frozen=True, kw_only=True, tag="server-report"):
     """If the run is recorded: the columns of a `TimeSeries`, with one value for each sample."""
     hot_keys: list[tuple[bytes, int]] = []
     """The most used keys of emucoll's own store (`StoreState.hottest`)."""
-    spans: "Spans | None" = None
+    spans: Spans | None = None
     """What the roots or the store served since the last start of the ranks."""
     unexpected_clients: list[str] = []
     """The addresses of clients that a store has served though they don't belong to the run: the
@@ -388,7 +388,7 @@ class Finished(Message, frozen=True, kw_only=True, tag="finished"):
     is_ring_checked: bool = True
     """False if a formation has returned objects of its own that hide the connections."""
     program: ProgramReport | None = None
-    spans: "Spans | None" = None
+    spans: Spans | None = None
     series: dict[str, list[float]] = {}
     """If the run is recorded: what the worker did over time, as in `ServerReport`."""
     started_at: float = 0.0

@@ -137,7 +137,7 @@ class ControllerSocket:
                 if encoded is None:  # more pieces of a large message are to come
                     continue
                 message = decode(encoded)
-            except (ValueError, msgspec.MsgspecError):
+            except ValueError, msgspec.MsgspecError:
                 self.ignored_messages += 1
                 continue
             if isinstance(message, Hello):

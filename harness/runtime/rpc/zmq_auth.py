@@ -29,7 +29,7 @@ class Keys(NamedTuple):
     client: bytes
 
     @classmethod
-    def make(cls, secret: bytes | None = None) -> "Keys":
+    def make(cls, secret: bytes | None = None) -> Keys:
         """Derive a run's token and two CURVE keys from a shared `secret`, or from a random one."""
         seed = secrets.token_bytes(32) if secret is None else secret
         # BLAKE2's personalization string makes three independent values of one seed.

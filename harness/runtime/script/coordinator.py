@@ -121,7 +121,7 @@ class Coordinator:
         link = self._server.ranks[rank].link
         try:
             message: Message = link.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             with suppress(KeyError):
                 self._selector.unregister(link)
             return False
@@ -177,7 +177,7 @@ class Coordinator:
             for link in [link for link in links if link in ready]:
                 try:
                     message: Message | None = self._server.ranks[links[link]].link.recv()
-                except (EOFError, OSError):
+                except EOFError, OSError:
                     message = None
                 if isinstance(message, Failed):
                     failures[links[link]] = message

@@ -21,7 +21,7 @@ def is_last_call(stack: Stack) -> bool:
 def _is_last_in_function(frame: Frame) -> bool:
     try:
         scope: ast.AST = ast.parse("".join(linecache.getlines(frame.file)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return False
     for node in ast.walk(scope):  # inner functions come after outer ones
         if isinstance(node, ast.FunctionDef) and _spans(node, frame.line):

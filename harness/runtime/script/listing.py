@@ -80,7 +80,7 @@ def read_listing(path: str) -> list[Family]:
     try:
         with open(path, "rb") as file:
             families = msgspec.json.decode(file.read(), type=_Listing).families
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except (OSError, msgspec.DecodeError) as error:
         raise DamagedListing(

@@ -59,15 +59,15 @@ class Elapsed:
         low_s, high_s = sorted((inexact_s / TIME_ERROR, inexact_s * TIME_ERROR))
         return self.sleep_s + low_s, self.sleep_s + high_s
 
-    def __add__(self, other: "Elapsed") -> "Elapsed":
+    def __add__(self, other: Elapsed) -> Elapsed:
         return Elapsed(
             self.cpu_s + other.cpu_s, self.child_s + other.child_s, self.sleep_s + other.sleep_s
         )
 
-    def __sub__(self, other: "Elapsed") -> "Elapsed":
+    def __sub__(self, other: Elapsed) -> Elapsed:
         return self + Elapsed(-other.cpu_s, -other.child_s, -other.sleep_s)
 
-    def __lt__(self, other: "Elapsed") -> bool:
+    def __lt__(self, other: Elapsed) -> bool:
         return self.total_s < other.total_s
 
 
@@ -150,8 +150,8 @@ class CreatedGroups:
     init: GroupInit
     is_called_by_all: bool
     """False if only the members make the call, so that a rank sees only its own group."""
-    sizes: "array[int]" = field(default_factory=lambda: array("i"))
-    members: "array[int]" = field(default_factory=lambda: array("i"))
+    sizes: array[int] = field(default_factory=lambda: array("i"))
+    members: array[int] = field(default_factory=lambda: array("i"))
     """The ranks of one group after the other. `sizes` says where each ends."""
     count: int = 0
     """The number of groups that the rank saw, including those whose members it has not kept."""

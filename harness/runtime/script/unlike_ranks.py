@@ -98,7 +98,7 @@ class UnlikeRanks:
         names = ", ".join(f"v{index}" for index in range(len(columns)))
         expression = eval(f"lambda {names}: {branch.template}")  # the user's own code
         try:
-            return list(map(expression, *columns))
+            return list(map(expression, *columns, strict=False))
         except Exception:  # an operand was no plain value
             return None
 

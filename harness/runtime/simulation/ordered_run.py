@@ -60,15 +60,15 @@ _ALL_KEYS = "all keys"
 
 
 class _World(VirtualWorld):
-    run: "OrderedRun"
+    run: OrderedRun
 
 
 class _Channel(VirtualChannel):
     __slots__ = ("_unread_messages",)
-    network: "_Network"
-    peer: "_Channel"
+    network: _Network
+    peer: _Channel
 
-    def __init__(self, network: "_Network", latency_s: float) -> None:
+    def __init__(self, network: _Network, latency_s: float) -> None:
         super().__init__(network, latency_s)
         self._unread_messages: deque[tuple[object, int]] = deque()
         """The node of each message to this end, with its bytes that have not been read."""
@@ -109,7 +109,7 @@ class _Channel(VirtualChannel):
 
 class _Listener(VirtualListener):
     __slots__ = ()
-    network: "_Network"
+    network: _Network
 
     async def accept(self) -> VirtualChannel:
         channel = await super().accept()
@@ -149,7 +149,7 @@ class _StoreState(StoreState[Any]):
 
     __slots__ = ("_awaited", "_creations", "_run")
 
-    def __init__(self, run: "OrderedRun", wake: Callable[[Any, bytes], None]) -> None:
+    def __init__(self, run: OrderedRun, wake: Callable[[Any, bytes], None]) -> None:
         super().__init__(partial(self._note_wake, wake))
         self._run = run
         self._creations: dict[bytes, object] = {}
@@ -274,7 +274,7 @@ class OrderedRun(VirtualRun):
             return process.rank.rank
         return self._task_ranks.get(asyncio.current_task(self.loop))
 
-    def _make_task(self, loop: Any, coroutine: Any, **keywords: Any) -> "asyncio.Task[Any]":
+    def _make_task(self, loop: Any, coroutine: Any, **keywords: Any) -> asyncio.Task[Any]:
         task = asyncio.Task(coroutine, loop=loop, **keywords)
         if (rank := self._running_rank()) is not None:
             self._task_ranks[task] = rank

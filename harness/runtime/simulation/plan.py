@@ -376,14 +376,14 @@ class VectorizedInitialization(Initialization):
             self._resume_after_gather(gather, parked, members)
         return wait_readable(sleeper)
 
-    def _parked_at(self, key: str, expected: int) -> "_ParkedRanks":
+    def _parked_at(self, key: str, expected: int) -> _ParkedRanks:
         """Return the ranks that are parked under `key`, where `expected` ranks will come."""
         if key not in self._parked:
             self._parked[key] = _ParkedRanks(expected)
         return self._parked[key]
 
     def _resume_after_gather(
-        self, gather: Gather, parked: "_ParkedRanks", members: Sequence[int]
+        self, gather: Gather, parked: _ParkedRanks, members: Sequence[int]
     ) -> None:
         """Compute an AllGather of the parked ranks, and schedule each to resume when it has
         finished. Empty `members` stand for all ranks.
@@ -465,7 +465,7 @@ class VectorizedInitialization(Initialization):
             self._cluster.loop.at(now, VectorizedInitialization._resume_after_steps, self, parked)
         return wait_readable(sleeper)
 
-    def _resume_after_steps(self, parked: "_ParkedRanks") -> None:
+    def _resume_after_steps(self, parked: _ParkedRanks) -> None:
         """Compute all steps of the parked ranks, and schedule each to resume when it is done."""
         if (ends_s := self.compute_steps(parked.starts)) is not None:
             for slot, end_s in enumerate(ends_s.tolist()):

@@ -92,7 +92,7 @@ class Controller(Supervisor):
         self,
         resolved: Resolved,
         placement: Placement,
-        on_progress: Callable[["Controller"], None],
+        on_progress: Callable[[Controller], None],
         on_pids: Callable[[dict[str, int]], None],
         on_rendezvous: Callable[[Rendezvous], None] = lambda _: None,
         charges: dict[str, float] | None = None,

@@ -33,7 +33,7 @@ def _read_socket_bytes() -> int | None:
     try:
         buffers = _buffer_bytes(Path("/proc/net/sockstat").read_text())
         return buffers + _slab_bytes(Path("/proc/slabinfo").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -320,7 +320,7 @@ class Worker:
         elif not self._own_rank_count:  # all are external, so no rank will finish here
             self._finish()
 
-    async def _finish_program(self, program: "ProgramRanks") -> None:
+    async def _finish_program(self, program: ProgramRanks) -> None:
         await program.finish()
         self._finish()
 

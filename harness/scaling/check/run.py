@@ -124,7 +124,7 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
     """
     here, evidence = working_tree(), _no_evidence(spec)
     patterns = compared_metrics(spec)  # names of metrics, which may have wildcards
-    records = list(map(RunRecord, spec.runs, name_runs(spec.runs)))
+    records = list(map(RunRecord, spec.runs, name_runs(spec.runs), strict=True))
     # Only the runs of time gates have noise, and need several samples.
     timed = {
         run for gate in spec.gates if gate.kind == "time" for run in select_runs(gate, records)

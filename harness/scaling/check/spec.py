@@ -87,7 +87,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
                 options += ["--cluster", spec.cluster]
         return tuple(options)
 
-    def with_size(self, nranks: int) -> "Run":
+    def with_size(self, nranks: int) -> Run:
         """Return the same run with another number of ranks."""
         flag = RUN_OPTIONS_BY_KEY["nranks"].flag
         position = self.words.index(flag)
@@ -95,11 +95,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         spec = msgspec.structs.replace(self.spec, nranks=nranks)
         return msgspec.structs.replace(self, words=words, spec=spec)
 
-    def with_options(self, *words: str) -> "Run":
+    def with_options(self, *words: str) -> Run:
         """Return the same run with further arguments, which `spec` does not reflect."""
         return msgspec.structs.replace(self, words=(*self.words, *words))
 
-    def without_options(self, *flags: str) -> "Run":
+    def without_options(self, *flags: str) -> Run:
         """Return the same run without these options, each of which takes a value."""
         words = list(self.words)
         for flag in set(flags).intersection(words):
@@ -211,7 +211,7 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
         """True for a check without a file, whose runs and gates emucoll has chosen."""
         return self.file.startswith("--")
 
-    def on_hosts(self, launch: Launch | None) -> "CheckSpec":
+    def on_hosts(self, launch: Launch | None) -> CheckSpec:
         """Return this check with its real runs spread over hosts. Raises UsageError."""
         reject_attach(launch, "a check")
         runs = (msgspec.structs.replace(run, spec=on_hosts(run.spec, launch)) for run in self.runs)

@@ -82,7 +82,7 @@ class BusiestRank(NamedTuple):
         """Whether nearly all ranks have reused a result, and not only the others of one host."""
         return self.reused_s > _MOSTLY_SHARED * self.executed_s
 
-    def with_reuse(self, reused_s: float) -> "BusiestRank":
+    def with_reuse(self, reused_s: float) -> BusiestRank:
         """Return this with its reused time. That is steady, unlike the samples of a single rank."""
         new = self._replace(reused_s=reused_s)
         is_noise = new.is_shared and self.seconds < CLEAR_S

@@ -100,6 +100,6 @@ def _git(folder: Path, *arguments: str) -> str | None:
             stderr=subprocess.DEVNULL,
             timeout=GIT_TIMEOUT_S,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return output.decode(errors="replace").rstrip("\n")

@@ -5,7 +5,6 @@ ranks and servers that all others waited for, from the start until the last rank
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import as_sentence, format_duration
@@ -19,9 +18,6 @@ from emucoll.harness.scaling.estimate.schema import PathSegment
 from emucoll.harness.scaling.profile.critical_path import critical_path_of_run
 from emucoll.harness.scaling.profile.report import PATH_TITLE, critical_path_table
 from emucoll.harness.scaling.profile.schema import ProfileResult
-
-Key = TypeVar("Key")
-Cells = TypeVar("Cells", bound=tuple[str, ...])
 
 
 def critical_path_to_show(
@@ -103,7 +99,9 @@ def _duration_s(segment: PathSegment) -> float:
     return segment.until_s - segment.from_s
 
 
-def _seconds_by(path: Sequence[PathSegment], key: Callable[[PathSegment], Key]) -> dict[Key, float]:
+def _seconds_by[Key](
+    path: Sequence[PathSegment], key: Callable[[PathSegment], Key]
+) -> dict[Key, float]:
     """Return the path's seconds for each value of `key`, the largest first."""
     totals = defaultdict[Key, float](float)
     for segment in path:
@@ -111,7 +109,7 @@ def _seconds_by(path: Sequence[PathSegment], key: Callable[[PathSegment], Key]) 
     return dict(sorted(totals.items(), key=lambda item: -item[1]))
 
 
-def _shares_table(
+def _shares_table[Cells: tuple[str, ...]](
     head: Sequence[str], totals_s: Mapping[Cells, float], total_s: float, caption: str
 ) -> Table:
     """Return a row for each of `totals_s`, whose keys are the cells under `head`."""

@@ -89,7 +89,7 @@ class Sampler:
         self.unsampled: dict[str, str] = {}
         """Real servers that were not sampled, and why."""
 
-    def __enter__(self) -> "Sampler":
+    def __enter__(self) -> Sampler:
         return self
 
     def __exit__(self, *exception: Any) -> None:

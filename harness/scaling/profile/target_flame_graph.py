@@ -66,7 +66,7 @@ def target_svg(result: ProfileResult) -> str | None:
     tree = _tree(stacks, [stack.seconds for stack in stacks])
     # The same stacks give the same nodes, whatever their seconds are.
     computed = _tree(stacks, [each.seconds * (each.activity == "computation") for each in stacks])
-    colours = list(map(_activity_colour, computed.total_s, tree.total_s))
+    colours = list(map(_activity_colour, computed.total_s, tree.total_s, strict=True))
     is_lower_bound = result.seen_stacks is not None and result.seen_stacks.is_lower_bound
     return flame_svg(tree, _title(result), colours, is_lower_bound=is_lower_bound)
 

@@ -81,7 +81,7 @@ class Change(NamedTuple):
     edit: Callable[[ScriptJob], ScriptJob] | None = None
     """Returns what a script would do after the user has changed its code."""
 
-    def goes_with(self, other: "Change") -> bool:
+    def goes_with(self, other: Change) -> bool:
         """Return whether a job can have both changes."""
         return {self.topic, other.topic} not in _EXCLUSIVE
 

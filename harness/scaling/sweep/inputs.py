@@ -57,7 +57,7 @@ class _Sources(NamedTuple):
     """The files that only this workload reads."""
 
     @classmethod
-    def of(cls, spec: Spec) -> "_Sources":
+    def of(cls, spec: Spec) -> _Sources:
         modules, own_files = workload_of(spec).user_modules, sweep_of(spec).input_files(spec)
         return cls(tuple(modules), spec.cluster, spec.root, tuple(own_files))
 
@@ -173,7 +173,7 @@ class SweptInputs:
         try:
             data = Path(self._library.folder(run_id), INPUTS_FILE).read_bytes()
             return msgspec.convert(json.loads(data), list[InputFile])
-        except (OSError, ValueError, msgspec.ValidationError):
+        except OSError, ValueError, msgspec.ValidationError:
             return None
 
 

@@ -198,7 +198,7 @@ class _Grid(NamedTuple):
     parameters: Values
 
     @classmethod
-    def of(cls, table: Mapping[str, object], sweeps_parameters: bool) -> "_Grid":
+    def of(cls, table: Mapping[str, object], sweeps_parameters: bool) -> _Grid:
         others = dict(table)
         parameters = parse_parameters(others.pop(PARAM.key, None), sweeps_parameters)
         return cls(_parse_axes(others), parameters)

@@ -109,7 +109,7 @@ class Option:
     """The flags and the placeholder of the value, as the help shows them: `-np, --nranks N`."""
     help: str
     """The help text, in plain English. It ends with the default, and has values in backticks."""
-    type: "click.ParamType[Any] | None" = None
+    type: click.ParamType[Any] | None = None
     """None for plain text, or for a switch if `usage` has no placeholder."""
     _: KW_ONLY
     dest: str | None = None
@@ -155,13 +155,13 @@ class Option:
         """The name of the spec's field, or of the command's argument, that gets the value."""
         return self.dest or self.key
 
-    def default_for(self, spec_type: "SpecType | None") -> Any:
+    def default_for(self, spec_type: SpecType | None) -> Any:
         """Return the declared default, or else that of the spec's field, or else NODEFAULT."""
         if self.default is not msgspec.NODEFAULT or spec_type is None:
             return self.default
         return field_defaults(spec_type).get(self.name, msgspec.NODEFAULT)
 
-    def to_click(self, spec_type: "SpecType | None" = None) -> click.Option:
+    def to_click(self, spec_type: SpecType | None = None) -> click.Option:
         """Return the click option, for a command whose options fill the fields of `spec_type`."""
         # `usage` is like `-np, --nranks N`. Its last word is the value's placeholder, or a flag.
         last_word = self.usage.split()[-1]

@@ -51,7 +51,7 @@ class Jitter:
             return rng.uniform(0.0, 2 * self.mean_s)
         return rng.expovariate(1 / self.mean_s)
 
-    def draw_many(self, rng: "np.random.Generator", count: int) -> Delays:
+    def draw_many(self, rng: np.random.Generator, count: int) -> Delays:
         """Sample the extra delays of many messages, shape (count,)."""
         if self.shape == "lognormal":
             return rng.lognormal(self._lognormal_mu, SIGMA, count)

@@ -74,7 +74,7 @@ class Pipe(Pollable):
 
 
 @types.coroutine
-def _done() -> Generator[object, None, None]:
+def _done() -> Generator[object]:
     yield from ()
 
 

@@ -4,7 +4,6 @@ import ctypes
 import errno
 import os
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
@@ -33,8 +32,7 @@ def with_copy_file_range(monkeypatch: pytest.MonkeyPatch) -> None:
     if hasattr(os, "copy_file_range"):
         return
     monkeypatch.setattr(os, "copy_file_range", copy_file_range, raising=False)
-    if sys.version_info >= (3, 14):
-        monkeypatch.setattr(shutil, "_USE_CP_COPY_FILE_RANGE", True)
+    monkeypatch.setattr(shutil, "_USE_CP_COPY_FILE_RANGE", True)
 
 
 @pytest.mark.ci

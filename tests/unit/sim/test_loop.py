@@ -5,7 +5,7 @@ import math
 import random
 import subprocess
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -13,10 +13,8 @@ from emucoll.errors import Deadlock, NotInVirtualTime, TooManyEvents
 from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.network import VirtualClock
 
-T = TypeVar("T")
 
-
-def run(main: Coroutine[Any, Any, T]) -> tuple[T, VirtualLoop]:
+def run[T](main: Coroutine[Any, Any, T]) -> tuple[T, VirtualLoop]:
     loop = VirtualLoop(weak_s=60.0)
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         return runner.run(main), loop

@@ -4,7 +4,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -14,7 +14,6 @@ from emucoll.sim.cost import SYN_RETRIES_S, Costs
 from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.network import Serial, VirtualNetwork, VirtualWorld
 
-T = TypeVar("T")
 MS = 1e-3
 
 
@@ -25,7 +24,7 @@ class Modelled:
         self.loop = VirtualLoop()
         self.world = VirtualWorld(self.loop, costs)
 
-    def run(self, main: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T]) -> T:
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
             return runner.run(main)
 

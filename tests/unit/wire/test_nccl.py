@@ -140,7 +140,7 @@ def test_hello_round_trip(magic: int, kind: SocketType) -> None:
 def test_any_hello_passes_or_is_refused(data: bytes) -> None:
     try:
         check_hello(data, MAGIC, SocketType.BOOTSTRAP)
-    except (WrongMagic, WrongSocketType):
+    except WrongMagic, WrongSocketType:
         return
     assert data == pack_hello(MAGIC, SocketType.BOOTSTRAP)
 

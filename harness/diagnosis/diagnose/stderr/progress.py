@@ -68,7 +68,7 @@ class Step(NamedTuple):
         """The time that the line prints."""
         return find_time(self.text[:TIME_WINDOW])
 
-    def repeats(self, other: "Step") -> bool:
+    def repeats(self, other: Step) -> bool:
         """Return whether both lines are about the same step. Without a counter, the loss tells."""
         return (self.counters or self.loss) == (other.counters or other.loss)
 

@@ -33,7 +33,7 @@ log = logging.getLogger("train")
 class Samples:
     """A data set of random samples. Reading the one at `bad_index` fails."""
 
-    def __init__(self, trainer: "Trainer", bad_index: int) -> None:
+    def __init__(self, trainer: Trainer, bad_index: int) -> None:
         self._trainer, self._bad_index = trainer, bad_index
 
     def __len__(self) -> int:

@@ -235,7 +235,7 @@ class _Search:
             return tried
         shorter = [schedule[:index] + schedule[index + 1 :] for index in range(len(schedule))]
         outcomes = self._simulate(list(map(self._trial, shorter)))
-        for candidate in map(_Tried, shorter, outcomes):
+        for candidate in map(_Tried, shorter, outcomes, strict=True):
             if _kind_of(candidate.outcome) == kind:
                 return self._shrink(candidate)
         return tried

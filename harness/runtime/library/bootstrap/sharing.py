@@ -103,7 +103,7 @@ def find_sharing(runner: Runner, roots: int, record_bytes: int) -> Sharing:
     arrays = _growing_arrays(surveys, with_more_roots)
     private = _rehearse(runner, arrays, few_roots, record_bytes)
     arrays = (records_array(private.job.record_bytes), *arrays)
-    arrays = tuple(map(_classify, arrays, private.job.tables, private.ended.tables))
+    arrays = tuple(map(_classify, arrays, private.job.tables, private.ended.tables, strict=True))
 
     shared = runner.execute(make_job(arrays, _RANKS, few_roots))
     if find_wrong_record(private, arrays) is not None:

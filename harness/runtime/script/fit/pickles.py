@@ -75,7 +75,7 @@ def header_bytes(body_bytes: Any) -> Any:
 class _Inert:
     """Stands in for any class or function, and keeps what the pickle does with it."""
 
-    def __new__(cls, *arguments: object, **keywords: object) -> "_Inert":
+    def __new__(cls, *arguments: object, **keywords: object) -> _Inert:
         instance = super().__new__(cls)
         instance.__dict__["history"] = [cls.__name__, arguments, keywords]
         return instance
@@ -116,5 +116,5 @@ def are_equal(first: bytes, second: bytes) -> bool:
         return first == second or bool(
             _InertUnpickler(first, classes).load() == _InertUnpickler(second, classes).load()
         )
-    except (pickle.UnpicklingError, RecursionError, TypeError, AttributeError, EOFError):
+    except pickle.UnpicklingError, RecursionError, TypeError, AttributeError, EOFError:
         return False

@@ -87,7 +87,7 @@ class Population:
         """True if a formula may not give these ranks a value outside the range of the samples."""
 
     @classmethod
-    def of_groups(cls, shape: JobShape, groups: Collection[Integers]) -> "Population":
+    def of_groups(cls, shape: JobShape, groups: Collection[Integers]) -> Population:
         """Return the members of these groups."""
         position = None
         if any(len(members) > 1 and common_stride(members) is None for members in groups):
@@ -97,7 +97,7 @@ class Population:
             position = Position(by_rank, max(map(len, groups)))
         return cls(shape, np.unique(np.concatenate(list(groups))), position)
 
-    def where(self, is_included: np.ndarray[tuple[int, ...], np.dtype[np.bool_]]) -> "Population":
+    def where(self, is_included: np.ndarray[tuple[int, ...], np.dtype[np.bool_]]) -> Population:
         """Return a part of this population."""
         part = Population(self.shape, self.ranks[is_included], self._position)
         part.stays_within_samples = self.stays_within_samples

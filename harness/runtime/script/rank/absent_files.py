@@ -200,7 +200,7 @@ class AbsentFiles:
     def _folder(self, path: str) -> _Folder | None:
         try:
             status = os.stat(os.path.join(path, LISTING))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         version = status.st_ino, status.st_mtime_ns, status.st_size
         if path not in self._folders or self._folders[path].version != version:

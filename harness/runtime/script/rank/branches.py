@@ -55,7 +55,7 @@ def _note(encoded: str, use: _Use, value: object, *operands: Callable[[], object
         value = bool(value)
     if encoded not in _OUTCOMES:
         condition = _Condition(*json.loads(encoded))
-        values = list(map(Operand, map(_read, operands), condition.is_of_rank))
+        values = list(map(Operand, map(_read, operands), condition.is_of_rank, strict=True))
         branch = RankBranch(condition.text, condition.template, values, is_sleep=use == "sleep")
         place = Frame(condition.file, condition.line, ""), condition.column
         _OUTCOMES[encoded] = SEEN.setdefault(place, branch).outcomes

@@ -56,7 +56,7 @@ class Tensors:
         count = len(self._members)
         return result / count if result.dtype.kind == "f" else result // count
 
-    def of_real_ranks(self) -> "Tensors":
+    def of_real_ranks(self) -> Tensors:
         """Return the contributions of a group that has only the real members, of which there must
         be one.
         """
@@ -103,4 +103,4 @@ class Objects:
     def __iter__(self) -> Iterator[bytes]:
         members = self._members
         predicted = self._model.pickles(members) if self._model else [self._own] * len(members)
-        return map(self._known.get, members.tolist(), predicted)
+        return map(self._known.get, members.tolist(), predicted, strict=False)

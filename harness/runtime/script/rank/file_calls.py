@@ -30,7 +30,7 @@ def absolute(path: Any) -> str | None:
     """Return None for a descriptor, and for what the original function is going to refuse."""
     try:
         return visible_path(os.path.abspath(os.fsdecode(path)))
-    except (TypeError, ValueError, OSError):
+    except TypeError, ValueError, OSError:
         return None
 
 

@@ -6,7 +6,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from types import CodeType, FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from emucoll.harness.runtime.layer.interception import BuiltinStandIn
 from emucoll.harness.runtime.script.lines import OWN_FOLDERS
@@ -14,8 +14,6 @@ from emucoll.harness.runtime.script.messages import Frame, Stack
 
 TRANSPARENT: set[CodeType] = set()
 """The code of emucoll's functions whose time is the script's, because they only pass a call on."""
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class NotEmulated(RuntimeError):
@@ -38,7 +36,7 @@ def refusal(text: str) -> Callable[..., Any]:
     return refuse
 
 
-def transparent(function: Function) -> Function:
+def transparent[Function: Callable[..., Any]](function: Function) -> Function:
     """Count the time in `function`, and in what it calls, as the script's own."""
     TRANSPARENT.add(function.__code__)
     return function

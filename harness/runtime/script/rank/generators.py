@@ -26,7 +26,7 @@ class GpuGenerator(_CpuGenerator):  # type: ignore[misc,valid-type]
     is a generator of the CPU, which is seeded from that state before each draw.
     """
 
-    by_address: ClassVar[WeakValueDictionary[int, "GpuGenerator"]] = WeakValueDictionary()
+    by_address: ClassVar[WeakValueDictionary[int, GpuGenerator]] = WeakValueDictionary()
     """An operator gets another Python object for the same generator."""
     device = torch.device("cuda")
 
@@ -72,16 +72,16 @@ class GpuGenerator(_CpuGenerator):  # type: ignore[misc,valid-type]
     def __reduce__(self) -> tuple[Any, ...]:
         return Generator, (self.device,), (self.initial_seed(), self.get_offset(), self.get_state())
 
-    def graphsafe_get_state(self) -> "GpuGenerator":
+    def graphsafe_get_state(self) -> GpuGenerator:
         """Return a generator that shares this one's state."""
         return GpuGenerator().graphsafe_set_state(self)
 
-    def graphsafe_set_state(self, other: "GpuGenerator") -> Self:
+    def graphsafe_set_state(self, other: GpuGenerator) -> Self:
         """Share another generator's state from now on."""
         self._state = other._state
         return self
 
-    def clone_state(self) -> "GpuGenerator":
+    def clone_state(self) -> GpuGenerator:
         """Return a generator with a copy of the state."""
         clone = GpuGenerator()
         clone._state = replace(self._state)

@@ -37,7 +37,7 @@ class ThreadState(threading.local):
     """True if the script has asked for the CPU by name. C++ names the CPU for any tensor."""
     is_in_factory = False
     """True during the script's own call of a function such as `torch.zeros`."""
-    inputs: "Origin | None" = None
+    inputs: Origin | None = None
     """The marks of a functional collective's input, which it copies without them."""
     sees_collective = False
     """True if a collective's tensors were made where their marks are followed."""

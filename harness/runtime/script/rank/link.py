@@ -120,7 +120,7 @@ class Link:
                 try:
                     reply: Reply = self._connection.recv()
                     self._replies[reply.serial] = reply
-                except (EOFError, ConnectionError):  # the run is over
+                except EOFError, ConnectionError:  # the run is over
                     exit_process(1)
                 finally:
                     self._arrival.acquire()

@@ -127,7 +127,7 @@ def storage_of(tensor: Any) -> Any:
         tensor = getattr(tensor, tensor.__tensor_flatten__()[0][0])
     try:
         storage = _untyped_storage(tensor)
-    except (NotImplementedError, RuntimeError):  # a sparse tensor
+    except NotImplementedError, RuntimeError:  # a sparse tensor
         return None
     return storage
 

@@ -124,7 +124,7 @@ def _loops_in(file: str) -> list[tuple[range, bool]]:
     """Return the lines of each loop, and whether it is a `while` loop."""
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []
     return [
         (range(node.lineno, (node.end_lineno or 0) + 1), isinstance(node, ast.While))

@@ -6,7 +6,7 @@ the real one in `tests/interop/test_script_torchrun.py`. What takes several rank
 by the coordinator, in `agreement.py`.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -15,8 +15,6 @@ from emucoll.harness.runtime.script.messages import MESSAGE_OPS
 from emucoll.harness.runtime.script.rank import buffers
 from emucoll.harness.runtime.script.rank.marks import is_on_gpu
 from emucoll.harness.runtime.script.rank.operators import Collective, Tensors
-
-Error = TypeVar("Error", bound=BaseException)
 
 _GLOO_TYPES = {
     *(torch.float16, torch.bfloat16, torch.float32, torch.float64),
@@ -34,7 +32,7 @@ _CONTIGUOUS_OUTPUT = ("_allgather_base_", "reduce_scatter_", "alltoall_", "allto
 _MEMORY_FORMATS = (torch.contiguous_format, torch.channels_last, torch.channels_last_3d)
 
 
-def refused(error: Error) -> Error:
+def refused[Error: BaseException](error: Error) -> Error:
     """Mark an exception as one that a real job raises too, whatever its other ranks do."""
     error.emucoll_is_refusal = True  # type: ignore[attr-defined]
     return error

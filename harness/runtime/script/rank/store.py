@@ -24,7 +24,7 @@ _OWN_HOST = ("localhost", "127.0.0.1", "0.0.0.0", "::1", "::", "[::1]", "")
 _SERVER_KEY = "server"
 _MAX_VALUE_BYTES = 8 << 20
 """`MAX_PAYLOAD_LEN` in `TCPStoreLibUvBackend.cpp`."""
-_STORES: list["EmulatedStore"] = []
+_STORES: list[EmulatedStore] = []
 """C++ holds a store without keeping its Python object alive."""
 
 

@@ -142,7 +142,7 @@ def _map_large_arrays_privately() -> None:
             options.pop("mode", None)
             return create(cls, filename, dtype, "c", *rest[1:], **options)
 
-    np.memmap.__new__ = staticmethod(create_array)  # type: ignore[method-assign,assignment]
+    np.memmap.__new__ = staticmethod(create_array)  # type: ignore[method-assign]
 
 
 def install(_replacements: Replacements) -> None:

@@ -66,7 +66,7 @@ def _start_worker_forkserver() -> None:
         from emucoll.harness.runtime.processes.forkserver_client import fork_here
 
         control_socket = fork_here()
-    except (Exception, SystemExit):
+    except Exception, SystemExit:
         return
     if control_socket is not None:  # this is the child
         from emucoll.harness.runtime.processes.forkserver import serve as serve_workers

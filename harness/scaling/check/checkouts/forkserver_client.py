@@ -22,7 +22,7 @@ from emucoll.harness.scaling.check.checkouts import forkserver
 class ForkedCommand:
     """A running command, with the parts of subprocess.Popen's interface that are needed."""
 
-    def __init__(self, server: "ForkServer", pid: int) -> None:
+    def __init__(self, server: ForkServer, pid: int) -> None:
         """`pid` is the process id of the command, which has already started."""
         self._server = server
         self.pid = pid

@@ -44,7 +44,7 @@ def check_same_stop(base: RunResult, candidate: RunResult, folders: Sequence[Pat
     until = None if candidate.spec is None else candidate.spec.until
     if until is None or not (base.ok and candidate.ok):
         return
-    in_base, in_candidate = map(_stops, (base, candidate), folders)
+    in_base, in_candidate = map(_stops, (base, candidate), folders, strict=True)
     if bool(in_base) != bool(in_candidate):
         problem = f"only the {'base' if in_base else 'candidate'} reaches it"
     elif parse_until(until).line is not None and in_base != in_candidate:

@@ -130,7 +130,7 @@ class Checkout:
                     content = tomllib.loads(text)
                     table = content.get("project") or content["tool"]["poetry"]
                     return _normalize_name(table["name"])
-            except (OSError, ValueError, KeyError, TypeError):
+            except OSError, ValueError, KeyError, TypeError:
                 continue  # the file is missing or malformed, or has no name
             # The setup files are only searched for `name = …`, and never executed.
             if (match := _NAME_IN_SETUP.search(text)) is not None:
@@ -329,7 +329,7 @@ def _direct_url(distribution: metadata.Distribution) -> dict[str, object]:
     """Return pip's record of where a distribution came from (PEP 610); empty for an index."""
     try:
         return dict(json.loads(distribution.read_text("direct_url.json") or "{}"))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return {}
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from emucoll.compiling import ALWAYS_VARIABLE
 from emucoll.errors import ErrorCode, UsageError
@@ -54,7 +54,6 @@ from emucoll.harness.spec.options.remarks import remark
 from emucoll.harness.spec.workloads import workload_of
 from emucoll.source_files import IMPORT_HOOK_PREFIX
 
-Result = TypeVar("Result", RunResult, ProfileResult)
 _PRELOADED = (
     "emucoll.harness.cli.commands",
     "emucoll.harness.cli.run",
@@ -128,7 +127,7 @@ class _PendingRun:
             command, tree.folder, environment, self._stdout, self._stderr, cores
         )
 
-    def result(self, kind: type[Result]) -> Result:
+    def result[Result: (RunResult, ProfileResult)](self, kind: type[Result]) -> Result:
         """Wait until the command has ended, and return its result. If it printed no result, return
         a failure with the last line that it wrote to stderr.
         """
@@ -199,7 +198,7 @@ class SideBySide:
         self._servers: dict[Tree, list[ForkServer]] = {}
         self._cleanup = ExitStack()
 
-    def __enter__(self) -> "SideBySide":
+    def __enter__(self) -> SideBySide:
         """Write each tree's import hook, which makes its processes load that tree's modules, into a
         temporary folder. Processes are started later, when they are needed.
         """
@@ -245,7 +244,7 @@ class SideBySide:
             self.imports[tree].read_logs(self._hook_folders[tree])
         return results
 
-    def _execute(
+    def _execute[Result: (RunResult, ProfileResult)](
         self,
         runs: Sequence[tuple[Tree, Sequence[str]]],
         kind: type[Result],

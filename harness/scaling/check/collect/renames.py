@@ -19,7 +19,7 @@ def differ_only_in_names(files: Sequence[tuple[Path, Path]]) -> bool:
     """Return whether the old and the new versions of some modules are the same code."""
     try:
         modules = [(_compile(old), _compile(new)) for old, new in files]
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return False
     pairs: list[tuple[CodeType, CodeType]] = []
     for old, new in modules:

@@ -42,7 +42,7 @@ class Findings:
     """The candidate's run of the target. Of several, one that is not complete stands for all."""
     base_target_run: SizeRun | None = None
     target_command: str | None = None
-    profiles: "list[Profiles]" = field(default_factory=list)
+    profiles: list[Profiles] = field(default_factory=list)
     profiled: list[Spec] = field(default_factory=list)
     """The largest runs of the candidate's profiles that have finished."""
     unavailable_series: set[str] = field(default_factory=set)

@@ -82,7 +82,7 @@ def remove_timing(gate: Gate, series: MetricSeries, calls: dict[int, Calls]) -> 
         ]
 
     sizes = {
-        nranks: Values(*map(recount, values, calls[nranks]))
+        nranks: Values(*map(recount, values, calls[nranks], strict=False))
         for nranks, values in series.sizes.items()
     }
     steady_calls = {

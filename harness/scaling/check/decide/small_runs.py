@@ -53,7 +53,7 @@ def is_job_unchanged(found: Findings) -> bool:
 def require_all(found: Findings) -> None:
     """Put the small runs that count into the findings. Raises MissingRuns and UsageError."""
     spec, evidence = found.spec, found.evidence
-    planned = list(map(RunRecord, spec.runs, name_runs(spec.runs)))
+    planned = list(map(RunRecord, spec.runs, name_runs(spec.runs), strict=True))
     if evidence.baseline is not None:
         load_as_base(evidence.baseline, spec, planned, evidence.force)
     pending = sorted(planned, key=lambda record: not record.run.is_simulated)

@@ -26,7 +26,7 @@ class Computed(NamedTuple):
 class _Chain(NamedTuple):
     total_s: float
     last: Computed | None
-    before: "_Chain | None"
+    before: _Chain | None
 
 
 def longest_chain(script: Script, computations: Sequence[Computed]) -> list[Computed]:

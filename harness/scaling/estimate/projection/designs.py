@@ -84,7 +84,7 @@ def project_designs(
 
 
 def _run_together(
-    simulators: Simulators, batches: Sequence["_Batch"], progress: Callable[[float], None]
+    simulators: Simulators, batches: Sequence[_Batch], progress: Callable[[float], None]
 ) -> None:
     missing = [(batch, key) for batch in batches for key in batch.tasks if key not in batch.answers]
     missing.sort(key=lambda entry: -entry[1].n)

@@ -114,7 +114,9 @@ class Simulators(ProcessPool):
         HarnessError if it does, and Undecided if it has no figure.
         """
         parts = [first_part(task) for task in tasks]
-        share = _SHARE_OF_FIRST_PARTS if any(map(operator.is_not, parts, tasks)) else 1.0
+        share = (
+            _SHARE_OF_FIRST_PARTS if any(map(operator.is_not, parts, tasks, strict=True)) else 1.0
+        )
         answers = self._answer_distinct(parts, lambda done: progress(share * done))
         rests: dict[int, Task] = {}
         for index, (task, part, answer) in enumerate(zip(tasks, parts, answers, strict=True)):

@@ -36,7 +36,7 @@ class RecordedLoop(VirtualLoop):
 
 class _Channel(VirtualChannel):
     __slots__ = ()
-    network: "_Network"  # type: ignore[assignment]
+    network: _Network  # type: ignore[assignment]
 
     def send(self, data: Buffer, messages: int = 1) -> Awaitable[None]:
         self.network.world.locate(self.network)
@@ -81,7 +81,7 @@ class _FreeChannel(_Channel):
 
 class _Listener(VirtualListener):
     __slots__ = ()
-    network: "_Network"
+    network: _Network
 
     def established(self, channel: VirtualChannel) -> None:
         # A program's server accepts without any line of the user's, so the client's line pays.
@@ -105,7 +105,7 @@ class _Listener(VirtualListener):
 class _Network(VirtualNetwork):
     __slots__ = ()
     channel_type, listener_type = _Channel, _Listener
-    world: "RecordedWorld"
+    world: RecordedWorld
 
     def listen(
         self, backlog: int = LISTEN_BACKLOG, address: Address | None = None

@@ -105,7 +105,7 @@ class RecordedRun(VirtualRun):
         origin = self._origins.get(asyncio.current_task(self.loop))
         return None if origin is None else origin[0]
 
-    def _make_task(self, loop: Any, coroutine: Any, **keywords: Any) -> "asyncio.Task[Any]":
+    def _make_task(self, loop: Any, coroutine: Any, **keywords: Any) -> asyncio.Task[Any]:
         task = asyncio.Task(coroutine, loop=loop, **keywords)
         if (origin := self._origins.get(asyncio.current_task(loop))) is not None:
             self._origins[task] = origin[0], users_stack(sys._getframe()) or origin[1]

@@ -40,7 +40,7 @@ def code_location(code: Callable[..., Any]) -> str | None:
         code = inspect.unwrap(code)
         file = inspect.getsourcefile(code)
         _, line = inspect.getsourcelines(code)
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return None
     return None if file is None else _format_location(file, line, code.__qualname__)
 
@@ -67,7 +67,7 @@ def definition_of(code: Callable[..., Any]) -> tuple[str, int] | None:
     try:
         code = inspect.unwrap(code)
         file, (_, line) = inspect.getfile(code), inspect.getsourcelines(code)
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return None
     return (short_path(file), line) if is_users_file(file) else None
 

@@ -28,7 +28,7 @@ class TaskTurns:
         """Return the same coroutine, with each step as a turn of `rank`."""
         return _Steps(self, rank, coroutine)
 
-    def _make_task(self, loop: Any, coroutine: Any, **keywords: Any) -> "asyncio.Task[Any]":
+    def _make_task(self, loop: Any, coroutine: Any, **keywords: Any) -> asyncio.Task[Any]:
         if self._running:
             coroutine = self.of_rank(self._running[-1], coroutine)
         return asyncio.Task(coroutine, loop=loop, **keywords)

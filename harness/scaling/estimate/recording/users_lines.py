@@ -23,7 +23,7 @@ MAX_CALLERS = 24
 """The most calling lines that are kept, so that a recursion cannot make a stack for each depth."""
 RESUMERS = frozenset({"_run_rank", "step", "_run_once", "_resume"})
 """The functions of emucoll's that run a rank. What has called them is not that rank's code."""
-_COMPREHENSIONS = re.compile(r"(\.<locals>)?\.<(listcomp|setcomp|dictcomp|genexpr)>")
+_GENERATORS = re.compile(r"(\.<locals>)?\.<genexpr>")
 _EMULATED_FILES = (
     os.path.dirname(emucoll.__file__) + os.sep,
     os.path.dirname(asyncio.__file__) + os.sep,
@@ -64,7 +64,7 @@ def owner_of(file: str) -> Owner:
 
 @cache
 def _function_name(qualified_name: str) -> str:
-    return _COMPREHENSIONS.sub("", qualified_name)
+    return _GENERATORS.sub("", qualified_name)
 
 
 def line_of(code: CodeType, number: int) -> Line:
@@ -152,7 +152,7 @@ def waits_for_change(line: Line) -> bool:
 def _find_loops(source: str) -> list[ast.stmt | ast.expr]:
     try:
         tree = ast.parse(source)
-    except (SyntaxError, ValueError):  # the file has changed since it was imported
+    except SyntaxError, ValueError:  # the file has changed since it was imported
         return []
     loops = ast.For | ast.AsyncFor | ast.While
     comprehensions = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp

@@ -469,7 +469,7 @@ def _simulate_after(
         else:
             evidence = replace(simulated_evidence(spec, cluster, after_failure), series=usable)
             costs = collect_costs(result, evidence, cluster, real_programs={})
-    except (RunFailed, UsageError, HarnessError, KeyboardInterrupt):
+    except RunFailed, UsageError, HarnessError, KeyboardInterrupt:
         raise failure from None
     sizes = sorted({n for by_size in series.values() for n in by_size})
     measured = f"Only {', '.join(map(str, sizes))} ranks were" if sizes else "Nothing was"

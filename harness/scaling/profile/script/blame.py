@@ -17,7 +17,7 @@ from emucoll.harness.runtime.script.messages import Frame, Stack
 
 Parts: TypeAlias = dict[Frame, list[Stack]]
 """The stacks that each line stands for."""
-_COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
+_GENERATOR = "<genexpr>"
 _MIN_OWN_SHARE = 0.05
 """The share of a tight loop's time at the target that its own lines take at least."""
 _MIN_PART_SHARE = 0.25
@@ -39,7 +39,7 @@ class _Node:
 
     frame: Frame
     is_loop: bool
-    children: dict[tuple[Frame, bool], "_Node"] = field(default_factory=dict)
+    children: dict[tuple[Frame, bool], _Node] = field(default_factory=dict)
     stacks: list[Stack] = field(default_factory=list)
     """Those that pass through it."""
     ending: list[Stack] = field(default_factory=list)
@@ -64,7 +64,7 @@ def nameable_lines(stack: Stack) -> list[Frame]:
     """Return the lines that a verdict may name, the outermost first. A comprehension counts as part
     of its statement, and a recursion appears once.
     """
-    frames = (frame for frame in reversed(stack) if frame.function not in _COMPREHENSIONS)
+    frames = (frame for frame in reversed(stack) if frame.function != _GENERATOR)
     return list(filter(_is_worth_naming, dict.fromkeys(frames)))
 
 
@@ -85,7 +85,7 @@ def _loops_by_line(file: str) -> dict[int, tuple[int, ...]]:
     """
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return {}
     loops: dict[int, tuple[int, ...]] = {}
     for node in ast.walk(tree):  # outer statements come first
@@ -135,4 +135,4 @@ def _is_tight(node: _Node, lines: list[_Node], scales: Scales) -> bool:
 
 def _is_innermost(line: Frame, stack: Stack) -> bool:
     """A line that waits for a long call into a library says nothing about how often it runs."""
-    return next(frame for frame in stack if frame.function not in _COMPREHENSIONS) == line
+    return next(frame for frame in stack if frame.function != _GENERATOR) == line

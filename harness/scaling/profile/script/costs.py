@@ -126,7 +126,7 @@ class _Ledger:
         parts = blame_lines(self._rows, scales).items()
         large = {line: part for line, part in parts if self._measured(part) >= self._min_amount}
         rest = self._rows.keys() - {stack for part in large.values() for stack in part}
-        return dict([*map(self._cost, large, large.values()), self._cost(None, rest)])
+        return dict([*map(self._cost, large, large.values(), strict=True), self._cost(None, rest)])
 
     def _sum(self, stacks: Collection[Stack]) -> Floats:
         return sum((self._rows[stack] for stack in stacks), np.zeros(self._starts[-1]))

@@ -111,8 +111,8 @@ def test_a_bomb_is_stopped_early(tmp_path: Path, filling: bytes) -> None:
     data = gzip.compress(filling * 10**6) * 10**4
     ((lines, problem),) = read(tmp_path, data).values()
     assert "500 times its size" in str(problem)
-    # From Python 3.12 on, gzip reads 128 KiB of packed data ahead, which count as already read.
-    assert lines < (2 if sys.version_info < (3, 12) else 4) * 10**6
+    # gzip reads 128 KiB of packed data ahead, which count as already read.
+    assert lines < 4 * 10**6
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_UNPACKED_BYTES", 500_000), ("MAX_MEMBERS", 4)])

@@ -22,7 +22,7 @@ class Slice:
     begin: int
     end: int = -1
     details: dict[str, Any] = field(default_factory=dict)
-    parent: "Slice | None" = None
+    parent: Slice | None = None
 
 
 @dataclass

@@ -162,13 +162,11 @@ OPERATIONS: dict[str, Callable[[str], object]] = {
     "Path.iterdir": lambda path: sorted(map(str, Path(path).iterdir())),
     "Path.glob": lambda path: match(Path(path).parent.glob),
     "Path.rglob": lambda path: match(Path(path).parent.rglob),
+    "Path.walk": walk,
+    "Path.info": inspect,
+    "Path.copy": copy_path,
+    "Path.move": lambda path: str(Path(path).move(any_path())),
 }
-if sys.version_info >= (3, 12):
-    OPERATIONS["Path.walk"] = walk
-if sys.version_info >= (3, 14):
-    OPERATIONS["Path.info"] = inspect
-    OPERATIONS["Path.copy"] = copy_path
-    OPERATIONS["Path.move"] = lambda path: str(Path(path).move(any_path()))
 
 confinement = Confinement(*json.loads(os.environ.get("CONFINEMENT", "[]")))
 # Without an overlay, Python's functions have to stand in for the kernel's.

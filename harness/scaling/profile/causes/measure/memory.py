@@ -64,7 +64,7 @@ def find_allocations(small: SmallJobs, max_size: int) -> list[Allocation] | None
         gc.freeze()  # the meter collects garbage, which then skips everything older than the run
         try:
             small.meter(n, meter, like=runs[n])
-        except (OverLimit, SimulationFailed):
+        except OverLimit, SimulationFailed:
             continue
         finally:
             gc.unfreeze()

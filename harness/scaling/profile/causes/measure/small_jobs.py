@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from itertools import chain
 from time import thread_time
-from typing import TypeVar
 
 import msgspec
 
@@ -46,7 +45,6 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import Cluster, Setting
 from emucoll.harness.spec.resolved import Resolved, resolve
 
-_Run = TypeVar("_Run", bound=VirtualRun)
 _MAX_JOB_S = 5.0
 """A job that would take more CPU time is left to the sampled runs."""
 _MARGIN_S, _MARGIN_FACTOR = 2.0, 4.0
@@ -172,13 +170,13 @@ class SmallJobs:
         seen = with_allgather_alone(observe(run, "finished"), run)
         return msgspec.structs.replace(seen, kind="small", cpu_s=cpu_s, running_s=cpu_s)
 
-    def _simulate(
+    def _simulate[Run: VirtualRun](
         self,
         n: int,
-        make_run: Callable[[Resolved, Setting], _Run],
+        make_run: Callable[[Resolved, Setting], Run],
         max_cpu_s: float,
         watches_keys: bool,
-    ) -> _Run:
+    ) -> Run:
         """Return a run that has finished. Raises SimulationFailed, OverLimit, KeyboardInterrupt."""
         spec = msgspec.structs.replace(self.spec.virtual_run_spec(n), charge_cpu=False)
         resolved = resolve(spec)
