@@ -1,7 +1,7 @@
 # One run on eight pods. emucoll has no public image and is on no package index. Build an image from
 # a checkout with this Dockerfile, push it to your registry, and put its name in both `image` lines:
 #
-#   FROM python:3.12-slim
+#   FROM python:3.15-slim
 #   COPY . /src
 #   RUN pip install /src
 #

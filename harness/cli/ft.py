@@ -415,8 +415,9 @@ def torchft(invocation: Invocation, **options: Any) -> Output:
     The command starts torchft's servers, and lets emulated ranks ask them for a quorum. It reports
     how long a quorum takes, how this time grows, and what fails first. It needs neither PyTorch nor
     a GPU. PATH is a wheel of torchft, or a directory into which you have installed torchft.
+    The Python that it was built for must be in your PATH. torchft has no build for 3.14 or newer.
 
-        pip install --no-deps --target torchft-dir torchft==0.2.0
+        python3.13 -m pip install --no-deps --target torchft-dir torchft==0.2.0
         emucoll ft torchft torchft-dir --replicas 12 \
             --ranks-per-replica 256,1024,4096
 

@@ -15,8 +15,7 @@ from tests.interop.fetch import FetchError, fetch_python
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
 
-PYTHONS = ("3.11", "3.13", "3.14")
-"""The oldest, one whose `pathlib` differs from both others, and the newest."""
+PYTHONS = ("3.14", "3.15")
 LAYER_TESTS = (
     "tests/unit/runtime/layer",
     "tests/unit/programs/test_endings.py",
@@ -48,7 +47,7 @@ def test_profiles_name_the_same_lines_under(version: str, tests: str, tmp_path: 
     assert_tests_pass(version, tests, "not full", tmp_path)
 
 
-@pytest.mark.parametrize("version", [*PYTHONS, "3.12", "3.15"])
+@pytest.mark.parametrize("version", PYTHONS)
 def test_ranks_share_the_same_results_under(version: str, tmp_path: Path) -> None:
     assert_tests_pass(version, "tests/unit/sharing", "not full", tmp_path)
 

@@ -36,12 +36,12 @@ def fetch_nccl(version: str) -> Path:
 NCCL_IN_CI = ("2.18.3", "2.22.3", "2.23.4", "2.28.9", "2.32.3")
 """The releases that the tests of CI need."""
 TORCH = "2.16.0"
-"""What constraints.txt pins: of CI's registry a CPU build."""
+"""The release that constraints.txt pins."""
 
 
 def fetch_torch() -> Path:
-    """A folder with this PyTorch and what it needs, to be put in PYTHONPATH; about 1 GB, or 4.5 GB
-    if the registry has only the CUDA build for this Python.
+    """A folder with this PyTorch and what it needs, to be put in PYTHONPATH; about 1 GB, or 5.5 GB
+    if the registry has only the CUDA build.
 
     Installed once, into the cache. Raises FetchError.
     """
@@ -201,6 +201,8 @@ def fetch_nvrx() -> tuple[Path, Path]:
 
 TORCHFT = ("torchft==0.2.0", "torchft-nightly==2026.10.26")
 """The releases whose messages we know."""
+_TORCHFT_PYTHON = "3.11"
+"""torchft has no build for 3.14 or newer, and this one is Debian 12's own."""
 
 
 def fetch_torchft(requirement: str) -> Path:
@@ -208,8 +210,11 @@ def fetch_torchft(requirement: str) -> Path:
 
     Installed once, into the cache. Raises FetchError.
     """
-    folder = cache_folder() / "torchft" / f"{requirement}-{sys.implementation.cache_tag}"
-    _install_once(folder, "--no-deps", requirement)
+    if shutil.which(f"python{_TORCHFT_PYTHON}") is None:
+        raise FetchError(f"torchft needs python{_TORCHFT_PYTHON}, which is not in PATH")
+    folder = cache_folder() / "torchft" / f"{requirement}-{_TORCHFT_PYTHON}"
+    options = ("--no-deps", "--python-version", _TORCHFT_PYTHON, "--only-binary", ":all:")
+    _install_once(folder, *options, requirement)
     return folder
 
 
@@ -217,15 +222,12 @@ TELEMETRY = ("opentelemetry-sdk==1.39.1", "opentelemetry-exporter-otlp-proto-htt
 """With newer ones torchft's nightly can't be imported."""
 
 
-def fetch_importable_torchft() -> str:
-    """A PYTHONPATH in which torchft 0.2.0 can be imported: with torch, and with the telemetry that
-    it imports, and does not use unless it is told to.
+def fetch_python_with_torchft() -> Path:
+    """An interpreter that can import torchft 0.2.0, with the PyTorch of its time.
 
-    Installed once, into the cache. Raises FetchError.
+    Made once, in the cache. Raises FetchError.
     """
-    telemetry = cache_folder() / "torchft" / "telemetry"
-    _install_once(telemetry, *TELEMETRY)
-    return os.pathsep.join(map(str, (fetch_torch(), fetch_torchft(TORCHFT[0]), telemetry)))
+    return fetch_python(_TORCHFT_PYTHON, (TORCHFT[0], "torch==2.13.0", *TELEMETRY))
 
 
 EXTRAP = "4.2.5"

@@ -8,8 +8,12 @@ from typing import Any
 import pytest
 
 from emucoll.errors import CallFailed, ConnectionClosed, DeadlineExceeded, HarnessError
-from emucoll.harness.resilience.ft.torchft_process import TorchftProcess, run_torchft_server
-from emucoll.harness.runtime.external.torchft import Lighthouse, Manager
+from emucoll.harness.runtime.external.torchft import (
+    Lighthouse,
+    Manager,
+    TorchftProcess,
+    run_torchft_server,
+)
 from emucoll.net.base import Address, Network
 from emucoll.net.grpc import GrpcClient
 from emucoll.wire.grpc import Method, Status

@@ -11,8 +11,7 @@ from emucoll.harness.resilience.ft.coordination.members import (
     fake_member,
     view_bytes,
 )
-from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
-from emucoll.harness.runtime.external.torchft import Lighthouse
+from emucoll.harness.runtime.external.torchft import Lighthouse, run_torchft_server
 from emucoll.net.base import Network
 from emucoll.net.grpc import GrpcClient
 from emucoll.wire.torchft import LIGHTHOUSE_QUORUM

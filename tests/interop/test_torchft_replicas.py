@@ -3,10 +3,8 @@ still for equally long. And real replicas that drift apart, as the guide to time
 """
 
 import json
-import os
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from itertools import pairwise
@@ -16,10 +14,9 @@ from typing import NamedTuple
 
 import pytest
 
-from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
-from emucoll.harness.runtime.external.torchft import Lighthouse
+from emucoll.harness.runtime.external.torchft import Lighthouse, run_torchft_server
 from tests.cli.command import Commands
-from tests.interop.fetch import TORCHFT, FetchError, fetch_importable_torchft, fetch_torchft
+from tests.interop.fetch import TORCHFT, FetchError, fetch_python_with_torchft, fetch_torchft
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(240)]
 
@@ -61,10 +58,10 @@ class Job(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def python_path() -> str:
-    """Where torch and torchft can be imported."""
+def python() -> str:
+    """An interpreter that can import torch and torchft."""
     try:
-        return fetch_importable_torchft()
+        return str(fetch_python_with_torchft())
     except FetchError as error:
         pytest.skip(str(error))
 
@@ -75,7 +72,7 @@ def emucoll(tmp_path: Path) -> Commands:
 
 
 @contextmanager
-def trained(job: Job, python_path: str) -> Iterator[Iterator[Kept]]:
+def trained(job: Job, python: str) -> Iterator[Iterator[Kept]]:
     """The steps that real replicas keep. With the `with` they end."""
     lighthouse = Lighthouse(job.required, job.join_timeout_s, job.heartbeat_timeout_s)
     with run_torchft_server(str(fetch_torchft(TORCHFT[0])), lighthouse) as coordinator:
@@ -93,8 +90,7 @@ def trained(job: Job, python_path: str) -> Iterator[Iterator[Kept]]:
             for replica in range(job.replicas)
         ]
         with subprocess.Popen(
-            [sys.executable, str(REPLICAS), json.dumps(asked)],
-            env={**os.environ, "PYTHONPATH": python_path},
+            [python, str(REPLICAS), json.dumps(asked)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
@@ -104,11 +100,11 @@ def trained(job: Job, python_path: str) -> Iterator[Iterator[Kept]]:
                 yield (Kept(**json.loads(line)) for line in process.stdout)
 
 
-def real_stall_s(job: Job, python_path: str) -> float:
+def real_stall_s(job: Job, python: str) -> float:
     """How much longer than others the step took in which the last replica was lost."""
     found: list[Kept] = []
     were_all = False
-    with trained(job, python_path) as kept:
+    with trained(job, python) as kept:
         for each in kept:
             found.append(each)
             were_all = were_all or each.together == job.replicas
@@ -139,7 +135,7 @@ def differing(kept: Sequence[Kept]) -> set[int]:
     [("kill", 2.0), ("pause", 2.0), ("kill", 10.0), ("pause", 10.0)],
 )
 def test_a_lost_replica_costs_the_same(
-    emucoll: Commands, python_path: str, what: str, collective_timeout_s: float
+    emucoll: Commands, python: str, what: str, collective_timeout_s: float
 ) -> None:
     """A killed one closes its connections, and the others wait for the heartbeat timeout; for one
     that stands still they wait until their collective gives up.
@@ -174,7 +170,7 @@ def test_a_lost_replica_costs_the_same(
                 )
                 for each in coordinators
             ]
-            real_s = real_stall_s(job, python_path)
+            real_s = real_stall_s(job, python)
             failures = [each.end().document["failures"] for each in beside]
         emulated_s = [failure["stall_s"] for [failure] in failures]
         found.append((real_s, emulated_s))
@@ -184,7 +180,7 @@ def test_a_lost_replica_costs_the_same(
 
 
 @pytest.mark.full
-def test_late_replicas_diverge(python_path: str) -> None:
+def test_late_replicas_diverge(python: str) -> None:
     """With a join timeout below a step, those who are late train on by themselves, and every step
     is kept.
     """
@@ -197,7 +193,7 @@ def test_late_replicas_diverge(python_path: str) -> None:
     )
     for _ in range(TRIES):
         found: list[Kept] = []
-        with trained(job, python_path) as kept:
+        with trained(job, python) as kept:
             for each in kept:
                 found.append(each)
                 if differing(found):

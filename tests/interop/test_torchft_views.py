@@ -13,8 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from emucoll.faulttolerance.views import Limits
-from emucoll.harness.resilience.ft.torchft_process import TorchftProcess, run_torchft_server
-from emucoll.harness.runtime.external.torchft import Lighthouse
+from emucoll.harness.runtime.external.torchft import Lighthouse, TorchftProcess, run_torchft_server
 from tests.cases import in_full_tier
 from tests.interop.fetch import TORCHFT, FetchError, fetch_torchft
 from tests.interop.lighthouse_play import Deed, Issued, Move, Played, agrees, decide, play

@@ -48,7 +48,7 @@ def check_detector(detector: str) -> None:
     """Raise UsageError for a detector that cannot be started."""
     if detector == TORCH and importlib.util.find_spec("torch") is None:
         raise UsageError(
-            "--detector torch needs PyTorch. Install it with `pip install torch==2.13.0`."
+            "--detector torch needs PyTorch. Install it with `pip install torch`."
         )
     if detector in (EMUCOLL, TORCH):
         return

@@ -46,7 +46,7 @@ def _check_torch(_spec: LabSpec) -> None:
     if problem := _probe_torch():
         raise UsageError(
             "the torchrun sets need PyTorch with gloo and its flight recorder, but importing it "
-            f"failed with {quoted(problem)}. Install it with `pip install torch==2.13.0`."
+            f"failed with {quoted(problem)}. Install it with `pip install torch`."
         )
 
 

@@ -35,10 +35,10 @@ from emucoll.harness.resilience.ft.state_machine import (
     Started,
     Wait,
 )
-from emucoll.harness.resilience.ft.torchft_process import TorchftProcess
 from emucoll.harness.resilience.ft.tracker import History, IssuedView, JobTracker, WrongSum
 from emucoll.harness.results.vitals import VITALS_INTERVAL_S
 from emucoll.harness.results.work import Work, sum_work
+from emucoll.harness.runtime.external.torchft import TorchftProcess
 from emucoll.harness.runtime.processes.children import Process, describe_exit
 from emucoll.harness.runtime.processes.helper import Helper
 from emucoll.harness.runtime.processes.site import LocalSite

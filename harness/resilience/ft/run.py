@@ -84,8 +84,7 @@ def _train(spec: FtSpec, progress: Progress) -> History:
         cluster = find_cluster(spec.cluster, ranks, flag="--replicas × --ranks-per-replica")
         return VirtualJob(spec, cluster).run()
     from emucoll.harness.resilience.ft.controller import JobController
-    from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
-    from emucoll.harness.runtime.external.torchft import Lighthouse
+    from emucoll.harness.runtime.external.torchft import Lighthouse, run_torchft_server
 
     path = lighthouse_path(spec)
     if path is not None:  # torchft's real lighthouse replaces emucoll's coordinator

@@ -1,27 +1,28 @@
 """Run a real torchft coordinator (its "lighthouse") or manager, without PyTorch.
 
-Both are in torchft's extension module. It is loaded by its path, since the package around it
-imports torch.
-
-This belongs in a process of its own (`emucoll.harness.resilience.ft.torchft_process` starts one):
-the servers' threads live as long as their objects, and a manager that receives `Kill` ends its
-process.
+Both are in torchft's extension module, which `torchft_server` loads in a process of its own: the
+servers' threads live as long as their objects, and a manager that receives `Kill` ends its process.
 
 The extension has no version, so its release is recognized by the fields of its messages. An
 extension with other messages is rejected: each side would ignore the fields that it doesn't know,
 and the consequences would look like a fault of the job.
 """
 
-import importlib.util
+import os
 import re
+import shutil
+import sys
 import tempfile
 import zipfile
-from datetime import timedelta
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from emucoll.errors import HarnessError, UsageError
+from emucoll.harness.runtime.external import torchft_server
+from emucoll.harness.runtime.processes.helper import Helper
 from emucoll.harness.spec.text_files import is_file
 from emucoll.wire.address import Address
 
@@ -30,7 +31,13 @@ HOST = "127.0.0.1"
 
 _MODULE_NAME = "_torchft"
 _EXTENSION_GLOB = f"{_MODULE_NAME}*.so"
-_REMEDY = "Run `pip install --no-deps --target DIR torchft==0.2.0`, and give DIR as the path."
+_BUILT_FOR = re.compile(rf"{_MODULE_NAME}\.cpython-(\d)(\d+)-")
+_REMEDY = (
+    "Run `python3.13 -m pip install --no-deps --target DIR torchft==0.2.0`, and give DIR as the "
+    "path. torchft has no build for a newer Python."
+)
+_START_TIMEOUT_S = 30.0
+"""The seconds in which Python must load the extension, or a manager find its lighthouse."""
 _FIELDS_BY_MESSAGE = {
     "QuorumMember": "replica_id address store_address step world_size shrink_only data",
     "QuorumResult": "quorum_id replica_rank replica_world_size recover_src_manager_address "
@@ -79,74 +86,76 @@ class Manager(NamedTuple):
     connect_timeout_s: float = 10.0
 
 
-class RunningServer:
-    """A lighthouse or a manager that runs in this process."""
+class TorchftProcess(NamedTuple):
+    """A process in which a torchft server listens."""
 
-    def __init__(self, server: Any) -> None:
-        """`server` is torchft's object, which listens already."""
-        self._server = server
-        port = server.address().rpartition(":")[2]  # the host part is this machine's name
-        self.address = Address(HOST, int(port))
-
-    def close(self) -> None:
-        """Shut the server down."""
-        self._server.shutdown()
+    address: Address
+    release: Release
+    process: Helper
 
 
-class Torchft:
-    """torchft's extension module, loaded into this process."""
+@contextmanager
+def run_torchft_server(
+    path: str, server: Lighthouse | Manager, log_level: str | None = None
+) -> Iterator[TorchftProcess]:
+    """Start a server of the torchft at `path`, and end it with the block. `path` is the extension
+    itself, a wheel, or the folder that `pip install --target` has filled.
 
-    def __init__(self, path: str) -> None:
-        """`path` is the extension itself, a wheel, or the folder that `pip install --target` has
-        filled.
+    The server's log is that of its process. It holds warnings, unless RUST_LOG or `log_level` set
+    another level; `info` has every decision and call.
 
-        Raises UsageError if it has no lighthouse, or one whose messages emucoll does not know.
-        """
-        with tempfile.TemporaryDirectory() as scratch:  # the file isn't needed once it is loaded
-            extension = _find_extension(path, Path(scratch))
-            self._module = _load(path, extension)
+    Raises UsageError if `path` has no torchft that emucoll knows, and HarnessError if the server
+    does not start, as when a manager finds no lighthouse.
+    """
+    level = log_level or os.environ.get("RUST_LOG", "warn")
+    with tempfile.TemporaryDirectory() as scratch:
+        extension, python = _find_extension(path, Path(scratch))
+        script = (python, "-I", torchft_server.__file__)
+        with Helper(torchft_server.__name__, extension, level, command=script) as process:
+            loaded = process.receive(_START_TIMEOUT_S)
+            if "error" in loaded:
+                raise UsageError(f"{path} can't be loaded: {loaded['error']}. {_REMEDY}")
             installed = extension.parent.parent  # it is INSTALLED/torchft/_torchft….so
-            self.release = _detect_release(path, self._module, installed)
-
-    def start(self, server: Lighthouse | Manager) -> RunningServer:
-        """Start a server in this process and return it.
-
-        Raises HarnessError if it fails, also if a manager finds no lighthouse.
-        """
-        try:
-            if isinstance(server, Lighthouse):
-                return RunningServer(self._start_lighthouse(server))
-            return RunningServer(self._start_manager(server))
-        except (RuntimeError, OverflowError, TimeoutError) as error:
-            raise HarnessError(f"torchft's {type(server).__name__} failed: {error}") from None
-
-    def _start_lighthouse(self, settings: Lighthouse) -> Any:
-        return self._module.LighthouseServer(
-            bind=f"{HOST}:0",
-            min_replicas=settings.required,
-            join_timeout_ms=round(settings.join_timeout_s * 1000),
-            quorum_tick_ms=round(settings.tick_s * 1000),
-            heartbeat_timeout_ms=round(settings.heartbeat_timeout_s * 1000),
-        )
-
-    def _start_manager(self, settings: Manager) -> Any:
-        return self._module.ManagerServer(
-            replica_id=settings.replica,
-            lighthouse_addr=f"http://{settings.lighthouse}",
-            hostname=HOST,
-            bind=f"{HOST}:0",
-            store_addr=settings.store,
-            world_size=settings.ranks,
-            heartbeat_interval=timedelta(seconds=settings.heartbeat_interval_s),
-            connect_timeout=timedelta(seconds=settings.connect_timeout_s),
-            quorum_retries=0,
-        )
+            release = _detect_release(path, loaded["fields"], installed)
+            process.send(_constructor_call(server))
+            started = process.receive(_START_TIMEOUT_S)
+            if "error" in started:
+                raise HarnessError(f"torchft's {type(server).__name__} failed: {started['error']}")
+            yield TorchftProcess(Address(HOST, started["port"]), release, process)
 
 
-def _find_extension(path: str, scratch: Path) -> Path:
-    """Return the file of torchft's extension module that this Python can load. `path` is that file,
-    a wheel, or a folder in which torchft is installed. A wheel is unpacked into `scratch`. Raises
-    UsageError.
+def _constructor_call(
+    server: Lighthouse | Manager,
+) -> tuple[str, dict[str, object], dict[str, float]]:
+    """Return torchft's class, its plain arguments, and the seconds of those that are durations."""
+    if isinstance(server, Lighthouse):
+        arguments: dict[str, object] = {
+            "bind": f"{HOST}:0",
+            "min_replicas": server.required,
+            "join_timeout_ms": round(server.join_timeout_s * 1000),
+            "quorum_tick_ms": round(server.tick_s * 1000),
+            "heartbeat_timeout_ms": round(server.heartbeat_timeout_s * 1000),
+        }
+        return "LighthouseServer", arguments, {}
+    arguments = {
+        "replica_id": server.replica,
+        "lighthouse_addr": f"http://{server.lighthouse}",
+        "hostname": HOST,
+        "bind": f"{HOST}:0",
+        "store_addr": server.store,
+        "world_size": server.ranks,
+        "quorum_retries": 0,
+    }
+    durations_s = {
+        "heartbeat_interval": server.heartbeat_interval_s,
+        "connect_timeout": server.connect_timeout_s,
+    }
+    return "ManagerServer", arguments, durations_s
+
+
+def _find_extension(path: str, scratch: Path) -> tuple[Path, str]:
+    """Return the file of torchft's extension module, and a Python that can load it. A wheel is
+    unpacked into `scratch`. Raises UsageError.
     """
     given = Path(path)
     if is_file(given) and given.suffix != ".whl":
@@ -161,13 +170,20 @@ def _find_extension(path: str, scratch: Path) -> Path:
             f"{path} has no {_EXTENSION_GLOB}, which contains torchft's lighthouse. {_REMEDY}"
         )
     for extension in candidates:
-        # The suffix names the Python that it was built for: .cpython-311-x86_64-linux-gnu.so.
-        if extension.name.removeprefix(_MODULE_NAME) in EXTENSION_SUFFIXES:
-            return extension
+        if python := shutil.which(_python_for(extension)):
+            return extension, python
     raise UsageError(
-        f"{path}: {candidates[0].name} is for another Python. This one loads "
-        f"{_MODULE_NAME}{EXTENSION_SUFFIXES[0]}. {_REMEDY} Use the pip of this Python."
+        f"{path}: {candidates[0].name} needs {_python_for(candidates[0])}, which is not in PATH. "
+        f"{_REMEDY}"
     )
+
+
+def _python_for(extension: Path) -> str:
+    """Return the command of the Python that a name such as _torchft.cpython-313-….so asks for."""
+    built_for = _BUILT_FOR.match(extension.name)
+    if built_for is None or extension.name.removeprefix(_MODULE_NAME) in EXTENSION_SUFFIXES:
+        return sys.executable
+    return f"python{built_for[1]}.{built_for[2]}"
 
 
 def _unpack(wheel: Path, scratch: Path) -> Path:
@@ -184,35 +200,21 @@ def _unpack(wheel: Path, scratch: Path) -> Path:
     return scratch
 
 
-def _load(path: str, extension: Path) -> Any:
-    """Load the file `extension` into this process and return its module. Raises UsageError, which
-    names `path`, as the user has given it.
-    """
-    spec = importlib.util.spec_from_file_location(_MODULE_NAME, extension)
-    assert spec is not None and spec.loader is not None
-    try:
-        module = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(module)
-    except ImportError as error:
-        raise UsageError(f"{path} can't be loaded: {error}. {_REMEDY}") from None
-    if not hasattr(module, "LighthouseServer"):
-        raise UsageError(f"{path} has no lighthouse: its module lacks LighthouseServer. {_REMEDY}")
-    return module
-
-
-def _detect_release(path: str, module: Any, installed: Path) -> Release:
-    """Return the release of the torchft extension `module`, which was loaded from `path`.
+def _detect_release(path: str, classes: Mapping[str, Sequence[str]], installed: Path) -> Release:
+    """Return the release of the extension at `path`, given the attributes of its classes.
 
     The fields of its messages decide whether emucoll supports it. Its name is taken from the
     dist-info in the folder `installed`, if there is exactly one. Raises UsageError if the messages
     differ from those that emucoll knows.
     """
+    if "LighthouseServer" not in classes:
+        raise UsageError(f"{path} has no lighthouse: its module lacks LighthouseServer. {_REMEDY}")
     # The nightly differs from 0.2.0 in one more field of QuorumResult, `reconfigure_handles`.
-    has_handles = hasattr(getattr(module, "QuorumResult", None), _NIGHTLY_FIELD)
+    has_handles = _NIGHTLY_FIELD in classes.get("QuorumResult", ())
     for message, names in _FIELDS_BY_MESSAGE.items():
         if has_handles and message == "QuorumResult":
             names += f" {_NIGHTLY_FIELD}"
-        fields = {name for name in dir(getattr(module, message, None)) if not name.startswith("_")}
+        fields = {name for name in classes.get(message, ()) if not name.startswith("_")}
         if changed := sorted(fields ^ set(names.split())):  # missing or unknown ones
             raise UsageError(
                 f"{path} is a release of torchft that emucoll does not support. Its {message} "

@@ -51,10 +51,10 @@ def send_to_parent(value: object) -> None:
 
 
 def _spawn(
-    module: str, arguments: Sequence[object], seed: Mapping[str, str], log: IO[bytes]
+    command: Sequence[object], seed: Mapping[str, str], log: IO[bytes]
 ) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
-        [sys.executable, "-P", "-m", module, *map(str, arguments)],
+        list(map(str, command)),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=log,
@@ -73,20 +73,23 @@ class Helper:
         cleans_up: bool = False,
         has_own_seed: bool = False,
         fork: Callable[[IO[bytes]], ForkedProcess] | None = None,
+        command: Sequence[str] = (),
     ) -> None:
         """Start `python -m module arguments`, with pipes to its stdin and stdout, and its stderr in
         a temporary file. `cleans_up` says that it has something to do when its stdin is closed,
         also after an exception. `fork` starts the same in another way, given that file. With
-        `has_own_seed`, Python chooses its hash seed. Raises HarnessError.
+        `has_own_seed`, Python chooses its hash seed. `command` replaces `python -m module`.
+        Raises HarnessError.
         """
         self._module, self._cleans_up = module, cleans_up
         seed = {} if has_own_seed else SAME_SEED
+        words = (*(command or (sys.executable, "-P", "-m", module)), *arguments)
         self._buffer = b""
         with contextlib.ExitStack() as stack:
             self._log = stack.enter_context(tempfile.TemporaryFile())
             try:
                 with defer_signals():  # or a signal could leave the new process behind
-                    self._process = (fork or partial(_spawn, module, arguments, seed))(self._log)
+                    self._process = (fork or partial(_spawn, words, seed))(self._log)
                     assert self._process.stdin is not None and self._process.stdout is not None
                     self._stdin, self._stdout = self._process.stdin, self._process.stdout
                     stack.callback(self._kill_and_close)

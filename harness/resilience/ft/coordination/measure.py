@@ -22,8 +22,12 @@ from emucoll.harness.resilience.ft.coordination.clients import Assignment, Role,
 from emucoll.harness.resilience.ft.coordination.members import fake_replica_id, fake_store_address
 from emucoll.harness.resilience.ft.coordination.schema import Round
 from emucoll.harness.resilience.ft.coordination.spec import CoordinationSpec, Size
-from emucoll.harness.resilience.ft.torchft_process import TorchftProcess, run_torchft_server
-from emucoll.harness.runtime.external.torchft import Lighthouse, Manager
+from emucoll.harness.runtime.external.torchft import (
+    Lighthouse,
+    Manager,
+    TorchftProcess,
+    run_torchft_server,
+)
 from emucoll.harness.runtime.processes.children import SourceAddresses
 from emucoll.harness.runtime.processes.helper import Helper
 from emucoll.harness.runtime.processes.usage import read_process_cpu_s

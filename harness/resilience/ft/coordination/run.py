@@ -32,10 +32,9 @@ from emucoll.harness.resilience.ft.coordination.spec import (
     check_resources,
 )
 from emucoll.harness.resilience.ft.spec import describe_size
-from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.runtime.external.torchft import Lighthouse
+from emucoll.harness.runtime.external.torchft import Lighthouse, run_torchft_server
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.calibrate.background_load import BackgroundLoad
 from emucoll.harness.spec.units import format_time

@@ -2,17 +2,21 @@
 torchft needed: what is in the files is made here.
 """
 
+import sys
 import zipfile
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.runtime.external import torchft
-from emucoll.harness.runtime.external.torchft import Release, Torchft
+from emucoll.harness.runtime.external.torchft import (
+    Lighthouse,
+    Release,
+    _detect_release,
+    _find_extension,
+    run_torchft_server,
+)
 
 MEMBER = "replica_id address store_address step world_size shrink_only data"
 RESULT = (
@@ -23,13 +27,9 @@ RESULT = (
 EXTENSION = f"_torchft{EXTENSION_SUFFIXES[0]}"
 
 
-def module(result: str, member: str = MEMBER) -> SimpleNamespace:
-    """As torchft's extension looks from Python."""
-    return SimpleNamespace(
-        LighthouseServer=object,
-        QuorumResult=type("QuorumResult", (), dict.fromkeys(result.split())),
-        QuorumMember=type("QuorumMember", (), dict.fromkeys(member.split())),
-    )
+def classes(result: str, member: str = MEMBER) -> dict[str, list[str]]:
+    """The attributes of the classes in torchft's extension."""
+    return {"LighthouseServer": [], "QuorumResult": result.split(), "QuorumMember": member.split()}
 
 
 def install(folder: Path, extension: str = EXTENSION, *releases: str) -> Path:
@@ -49,61 +49,45 @@ def pack(folder: Path, wheel: Path) -> Path:
     return wheel
 
 
-def loaded(monkeypatch: pytest.MonkeyPatch, path: Path, what: Any) -> tuple[Release, str]:
-    """What is said of a path whose extension is `what`, and which file that was."""
-    files = []
-
-    def load(_: str, extension: Path) -> Any:
-        assert extension.read_bytes() == b"not an ELF file"
-        files.append(extension.name)
-        return what
-
-    monkeypatch.setattr(torchft, "_load", load)
-    return Torchft(str(path)).release, files[0]
-
-
-def test_the_path_may_be_an_extension_a_wheel_or_a_folder(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_path_may_be_an_extension_a_wheel_or_a_folder(tmp_path: Path) -> None:
     folder = install(tmp_path / "all", EXTENSION, "torchft-0.2.0")
     wheel = pack(folder, tmp_path / "torchft.whl")
     for path in (folder, folder / "torchft", folder / "torchft" / EXTENSION, wheel):
-        found = loaded(monkeypatch, path, module(RESULT))
-        assert found == (Release("torchft 0.2.0", has_handles=False), EXTENSION)
+        extension, python = _find_extension(str(path), tmp_path / "scratch")
+        assert (extension.read_bytes(), python) == (b"not an ELF file", sys.executable)
+        release = _detect_release(str(path), classes(RESULT), extension.parent.parent)
+        assert release == Release("torchft 0.2.0", has_handles=False)
 
 
-def test_releases_are_recognized_by_their_messages(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    nightly = module(f"{RESULT} reconfigure_handles")
+def test_releases_are_recognized_by_their_messages(tmp_path: Path) -> None:
+    nightly = classes(f"{RESULT} reconfigure_handles")
     alone = install(tmp_path / "alone")
-    assert loaded(monkeypatch, alone, nightly)[0].has_handles
-    assert "messages of the nightly" in loaded(monkeypatch, alone, nightly)[0].name
-    assert "messages of 0.2.0" in loaded(monkeypatch, alone, module(RESULT))[0].name
+    assert _detect_release("DIR", nightly, alone).has_handles
+    assert "messages of the nightly" in _detect_release("DIR", nightly, alone).name
+    assert "messages of 0.2.0" in _detect_release("DIR", classes(RESULT), alone).name
     named = install(tmp_path / "named", EXTENSION, "torchft_nightly-2026.10.26")
     release = Release("torchft-nightly 2026.10.26", has_handles=True)
-    assert loaded(monkeypatch, named, nightly)[0] == release
+    assert _detect_release("DIR", nightly, named) == release
     both = install(tmp_path / "both", EXTENSION, "torchft_nightly-2026.10.26", "torchft-0.2.0")
-    assert "messages of the nightly" in loaded(monkeypatch, both, nightly)[0].name
+    assert "messages of the nightly" in _detect_release("DIR", nightly, both).name
 
 
 @pytest.mark.parametrize(
     ("what", "why"),
     [
-        (module(f"{RESULT} leader"), "QuorumResult differs in leader"),
-        (module(RESULT.replace("heal", "")), "QuorumResult differs in heal"),
-        (module(RESULT, f"{MEMBER} zone"), "QuorumMember differs in zone"),
+        (classes(f"{RESULT} leader"), "QuorumResult differs in leader"),
+        (classes(RESULT.replace("heal", "")), "QuorumResult differs in heal"),
+        (classes(RESULT, f"{MEMBER} zone"), "QuorumMember differs in zone"),
+        ({}, "lacks LighthouseServer"),
     ],
 )
-def test_other_messages_are_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: Any, why: str
-) -> None:
+def test_other_messages_are_refused(tmp_path: Path, what: dict[str, list[str]], why: str) -> None:
     with pytest.raises(UsageError, match=f"{why}.*pip install"):
-        loaded(monkeypatch, install(tmp_path / "other"), what)
+        _detect_release("DIR", what, tmp_path)
 
 
 def test_a_path_without_a_usable_extension_is_a_usage_error(tmp_path: Path) -> None:
-    other = install(tmp_path / "other", "_torchft.cpython-27-x86_64-linux-gnu.so")
+    other = install(tmp_path / "other", "_torchft.cpython-399-x86_64-linux-gnu.so")
     torn = tmp_path / "torn.whl"
     torn.write_bytes(b"PK")
     text = tmp_path / "notes.txt"
@@ -113,11 +97,16 @@ def test_a_path_without_a_usable_extension_is_a_usage_error(tmp_path: Path) -> N
         tmp_path: "contains torchft's lighthouse",
         text: "contains torchft's lighthouse",
         torn: "can't be read as a wheel",
-        other: "is for another Python",
-        other / "torchft" / "_torchft.cpython-27-x86_64-linux-gnu.so": "is for another Python",
+        other: "needs python3.99, which is not in PATH",
+        other
+        / "torchft"
+        / "_torchft.cpython-399-x86_64-linux-gnu.so": "needs python3.99, which is not in PATH",
         install(tmp_path / "damaged"): "can't be loaded",
     }.items():
-        with pytest.raises(UsageError, match=why) as caught:
-            Torchft(str(path))
+        with (
+            pytest.raises(UsageError, match=why) as caught,
+            run_torchft_server(str(path), Lighthouse(1)),
+        ):
+            pass
         assert str(path) in str(caught.value)
         assert "pip install --no-deps --target DIR torchft==0.2.0" in str(caught.value)
