@@ -40,7 +40,7 @@ _MIN_SHARE = 0.1
 _MAX_SLOWDOWN = 8
 """How much slower than predicted a line may get when its data outgrows a cache."""
 _PARALLEL_FACTOR = 4
-"""A chain of the leaders of hosts has an eighth of the ranks, and a sample may double a time."""
+"""A chain of the leaders of hosts has an eighth of the ranks, and a brief rank has no sample."""
 _SEARCH_S = 4.0
 """The CPU time in which a timing may reach its lines, before anything is known about that."""
 
@@ -162,6 +162,12 @@ class _Climb:
             return None if largest.n in self._tried else largest.n
         if largest.n == self._question.target or not largest.causes:
             return None
+        # A run from before the lines of all ranks were known is made once more.
+        repeated = {trial.n for trial in self._ladder.trials if trial.uncharged_lines}
+        is_renewed = self._uncharged and largest.n not in self._demanded
+        done = self._tried & repeated if is_renewed else self._tried
+        if largest.n not in done:
+            return largest.n
         wanted = [n for n in self._sizes if n < largest.n][: MIN_POINTS - 1]
         having = [run.n for run in runs if run.seconds_of(largest.causes[0].cause)]
         if len(having) < min(MIN_POINTS, len(runs)):  # only the largest jobs have the main cost
@@ -169,9 +175,6 @@ class _Climb:
             wanted = [n for n in (*wanted, 3 * largest.n // 4, 7 * largest.n // 8) if n > below]
         # Smaller jobs take less than the largest has, and without them there is no answer at all.
         allowed_s = max(self._left_s, largest.cpu_s)
-        # A run from before those lines were known is made once more.
-        repeated = {trial.n for trial in self._ladder.trials if trial.uncharged_lines}
-        done = self._tried & repeated if largest.uncharged_lines else self._tried
         untried = (n for n in wanted if n not in done)
         return next((n for n in untried if self._ladder.fits(n, allowed_s)), None)
 
@@ -181,7 +184,7 @@ def _lines_of_all_ranks(run: Trial) -> Iterator[Line]:
     anyway. Within a small job, its noise would only break up the queues that a large job has.
     """
     for each in run.busiest_ranks if run.is_finished else ():
-        is_everywhere = _PARALLEL_FACTOR * each.all_ranks_s > run.n * each.seconds
+        is_everywhere = _PARALLEL_FACTOR * each.ranks > run.n
         is_at_once = each.all_ranks_s > max(CLEAR_S, _PARALLEL_FACTOR * run.reached_s)
         if is_everywhere and is_at_once and not each.is_shared_import:
             yield each.stack[-1]

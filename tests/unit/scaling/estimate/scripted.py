@@ -29,6 +29,8 @@ class Scripted:
     waiting_s: OfSize = lambda n: 1e-4 * n
     rank_s: OfSize = lambda n: 0.0
     """What each rank computes."""
+    slowest_factor: float = 1.0
+    """How much longer than the others one rank computes."""
     works: Callable[[int], bool] = lambda n: True
     stops_timings: bool = False
 
@@ -51,7 +53,8 @@ class Scripted:
             computes = Cause(Site(COMPUTES, COMPUTE), "computation")
             if COMPUTES not in request.uncharged_lines:
                 causes.append(CauseTime(computes, [Part((), "computation", rank_s)]))
-            busiest.append(BusiestRank((COMPUTES,), 0, rank_s, False, ranks * rank_s, ranks))
+            slowest_s = self.slowest_factor * rank_s
+            busiest.append(BusiestRank((COMPUTES,), 0, slowest_s, False, ranks * rank_s, ranks))
         return Trial(
             n=n,
             ending="stopped" if is_stopped else "finished",

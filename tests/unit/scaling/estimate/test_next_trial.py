@@ -95,8 +95,19 @@ def test_computation_that_keeps_the_target_from_running_is_timed_there(rank_s: f
     assert "mostly at mine.py:9" in str(explain_unfinished(made))
 
 
-def test_the_waits_are_fitted_to_runs_in_which_parallel_computation_takes_no_time() -> None:
-    fitted = Scripted(rank_s=lambda n: 2e-5 * n).estimate(budget_s=120).ladder.finished()[-3:]
+@pytest.mark.parametrize(
+    "design",
+    [
+        Scripted(rank_s=lambda n: 2e-5 * n),
+        Scripted(rank_s=lambda n: 2e-5 * n, slowest_factor=6),
+        Scripted(rank_s=lambda n: 2e-6 * n),
+    ],
+    ids=["steady", "one rank is disturbed", "only the largest run shows the line"],
+)
+def test_the_waits_are_fitted_to_runs_in_which_parallel_computation_takes_no_time(
+    design: Scripted,
+) -> None:
+    fitted = design.estimate(budget_s=120).ladder.finished()[-3:]
     assert len(fitted) == 3 and all(run.uncharged_lines == {COMPUTES} for run in fitted)
 
 
