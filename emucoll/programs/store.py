@@ -116,8 +116,7 @@ class Store:
 
     def barrier(self, key: Text, world_size: int, timeout: timedelta | None = None) -> None:
         """Wait until `world_size` clients have called this with the key."""
-        # This is not `self.timeout`: in PyTorch, a PrefixStore's barrier ignores `set_timeout`.
-        timeout = self._emucoll_timeout if timeout is None else as_timeout(timeout)
+        timeout = self.timeout if timeout is None else as_timeout(timeout)
         world_size, last_member = as_integer(world_size), _join(key, "last_member")
         if _virtual(self, "add")(_join(key, "num_members"), 1) == world_size:
             _virtual(self, "set")(last_member, b"1")

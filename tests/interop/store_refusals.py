@@ -36,7 +36,7 @@ CALLS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "gloo": ("ProcessGroupGloo", lambda s: dist.ProcessGroupGloo(s, 1, 2)),
     "group": ("ProcessGroup", lambda s: dist.ProcessGroup(dist.PrefixStore("p", s), 1, 2)),
     "function": ("a C++ function", lambda s: c10d._test_python_store(s)),
-    "constructor": ("a C++ function", lambda s: c10d._StoreCollectives(s, 1, 2)),
+    "constructor": ("a C++ function", lambda s: c10d.NCCLXStub(s, 1, 2)),
     "field": ("a C++ function", lambda s: setattr(c10d._DistributedBackendOptions(), "store", s)),
     "global": ("HashStore that was made outside", lambda s: MADE_AT_IMPORT.get("absent")),
     "wrapped": ("HashStore that was made outside", lambda s: dist.PrefixStore("p", MADE_AT_IMPORT)),

@@ -10,6 +10,7 @@ import pytest
 
 from tests.cases import in_full_tier
 from tests.cli.command import Commands, Ended
+from tests.interop.fetch import fetch_torch
 from tests.interop.test_torch import emucoll, torch_path
 
 __all__ = ["emucoll", "torch_path"]  # fixtures
@@ -104,7 +105,9 @@ def test_a_distributed_checkpoint_is_complete_only_with_its_metadata(
 ) -> None:
     """PyTorch writes `.metadata` last, and refuses to load a folder without it."""
     (script := tmp_path / "sharded.py").write_text(SHARDED)
-    one_state = ("--crash-after", "0:open:filesystem.py:520#3") if exit_code else ()
+    writer = fetch_torch() / "torch/distributed/checkpoint/filesystem.py"
+    line = writer.read_text().partition("path.open(mode)")[0].count("\n") + 1
+    one_state = ("--crash-after", f"0:open:filesystem.py:{line}#3") if exit_code else ()
     ended = search("--script", script, "-np", 32, *one_state, "--", pattern)
     assert (ended.exit_code, len(ended.document["violations"])) == (exit_code, exit_code)
     assert ended.document["script_search"]["undecided"] == 0

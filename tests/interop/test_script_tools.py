@@ -194,16 +194,14 @@ def test_default_gates_judge_megatrons_gather_of_the_common_state(
 
 
 def test_a_check_counts_the_communicators_that_a_change_adds(tmp_path: Path) -> None:
-    """Groups that are not used, or only through gloo, get no communicator."""
+    """Groups of gloo get no communicator."""
     scripts = Scripts(tmp_path)
-    base = PREAMBLE + (
-        "dist.all_reduce(torch.zeros(1, device='cuda'))\n"
-        "host, _ = dist.new_subgroups(8)\n"
-        "mixed, _ = dist.new_subgroups(4, backend='cpu:gloo,cuda:nccl')\n"
-    )
+    base = PREAMBLE + "dist.all_reduce(torch.zeros(1, device='cuda'))\n"
     uses = (
+        "host, _ = dist.new_subgroups(8)\n"
         "dist.all_reduce(torch.zeros(1, device='cuda'), group=host)\n"
-        "dist.all_reduce(torch.zeros(1), group=mixed)\n"
+        "on_cpu, _ = dist.new_subgroups(4, backend='gloo')\n"
+        "dist.all_reduce(torch.zeros(1), group=on_cpu)\n"
     )
     file = CHECK.format(script="train.py", arguments=[])
     commit(scripts.folder, {"train.py": base, "check.toml": file})
