@@ -25,7 +25,7 @@ from emucoll.harness.runtime.rpc.messages import (
     Setup,
     Start,
 )
-from emucoll.harness.runtime.tcp.worker import Worker
+from emucoll.harness.runtime.tcp.worker_ranks import Worker
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import Address, Channel, Listener, drive
 from emucoll.rank import Job, Rank, Ring

@@ -47,9 +47,7 @@ class Detection(NamedTuple):
 def check_detector(detector: str) -> None:
     """Raise UsageError for a detector that cannot be started."""
     if detector == TORCH and importlib.util.find_spec("torch") is None:
-        raise UsageError(
-            "--detector torch needs PyTorch. Install it with `pip install torch`."
-        )
+        raise UsageError("--detector torch needs PyTorch. Install it with `pip install torch`.")
     if detector in (EMUCOLL, TORCH):
         return
     with suppress(ValueError, IndexError):  # an open quote, or no word

@@ -242,15 +242,22 @@ def _find_overload(run: Trial, finished: Sequence[Trial]) -> CauseTime | None:
 
 
 def _find_culprit(run: Trial, timings: Sequence[Trial]) -> CauseTime | None:
-    """Return the cause that has kept a run from finishing, unless it is known to end."""
-    if not run.busy:
-        return run.causes[0] if run.causes else None
+    """Return the cause that has kept a run from finishing. Return None if the run was merely slow
+    at a line that a timing has seen end.
+    """
+    longest_cause = run.causes[0] if run.causes else None
+    if not run.busy:  # no sample shows where the simulation was
+        return longest_cause
     line = run.busy[-1]
     if any(timing.n >= run.n and timing.computation_at(line) for timing in timings):
         return None
-    computed = run.computation_at(line)
-    if computed is not None and 2 * run.executed_s > run.running_s:
+
+    has_mostly_computed = 2 * run.executed_s > run.running_s
+    if has_mostly_computed and (computed := run.computation_at(line)):
         return _as_cause(computed)
-    here = (time for time in run.causes if time.cause.site.line == line)
-    unsampled = _as_cause(BusiestRank(run.busy, rank=0, seconds=0.0, is_alone=False))
-    return next(here, run.causes[0] if run.causes and run.calls else unsampled)
+    if cause_at_line := next((time for time in run.causes if time.cause.site.line == line), None):
+        return cause_at_line
+    if run.calls and longest_cause:  # the simulation was busy with the calls of a program
+        return longest_cause
+    # The path never came to the line, so it is blamed without a time of its own.
+    return _as_cause(BusiestRank(run.busy, rank=0, seconds=0.0, is_alone=False))

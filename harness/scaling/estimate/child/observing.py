@@ -1,5 +1,6 @@
 """Reads what a recorded run has shown."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -57,28 +58,41 @@ def observe(
 ) -> Trial:
     """Return the critical path and the counts of a run. `allgather_computation` is added to it."""
     steps = [_at_real_line(step, refine) for step in (*_job_steps(run), *allgather_computation)]
-    calls, only_ranks = run.calls.by_label, dict[Site, int | None]()
-    for label, only_rank in run.calls.only_ranks.items():
-        if only_ranks.setdefault(calls[label].site, only_rank) != only_rank:
-            only_ranks[calls[label].site] = None
-    polls = {calls[label].site for label in run.path.polls if label in calls}
+    calls = run.calls.by_label
+    polled_sites = {calls[label].site for label in run.path.polls if label in calls}
     script = None if run.script_times is None else run.script_times.script
     messages = 0 if script is None else len(script.senders)
-    sent_bytes = 0 if messages else sum(each.counters.bytes_sent for each in run.world.networks)
     return Trial(
         n=run.spec.nranks,
         ending=ending,
         reached_s=sum(step.seconds for step in steps),
-        causes=sum_by_cause(steps, polls, only_ranks),
+        causes=sum_by_cause(steps, polled_sites, _only_ranks(run)),
         path=merge_short_segments(_segments(run, steps)),
         made_calls=[calls[label] for label in run.calls.only_ranks],
         waits=[] if run.timeouts is None else list(run.timeouts.by_site.values()),
         calls=run.program_calls(),
-        work=run.spec.nranks + run.loop.events + 2 * messages + sent_bytes / _BYTES_PER_EVENT,
+        work=_work_in_events(run, messages),
         messages=messages,
         long_lists=[] if script is None else list(script.long_lists.values()),
         sending_s=max((each.wire.busy_s for each in run.world.networks), default=0.0),
     )
+
+
+def _only_ranks(run: RecordedRun) -> dict[Site, int | None]:
+    """Return for each site the one rank that has called it, or None if several have."""
+    callers: dict[Site, set[int | None]] = defaultdict(set)
+    for label, only_rank in run.calls.only_ranks.items():
+        callers[run.calls.by_label[label].site].add(only_rank)
+    return {site: ranks.pop() if len(ranks) == 1 else None for site, ranks in callers.items()}
+
+
+def _work_in_events(run: RecordedRun, allgather_messages: int) -> float:
+    """Return the simulation's own work, which predicts its CPU time without noise."""
+    events = run.spec.nranks + run.loop.events
+    if allgather_messages:  # each is sent and received, but its bytes are never copied
+        return events + 2 * allgather_messages
+    sent_bytes = sum(each.counters.bytes_sent for each in run.world.networks)
+    return events + sent_bytes / _BYTES_PER_EVENT
 
 
 def with_allgather_alone(trial: Trial, run: RecordedRun) -> Trial:

@@ -9,7 +9,7 @@ from emucoll.harness.exit_codes import HARNESS
 
 BREAKS_THE_REPORT = """
 from emucoll.formation.tcpstore import TcpStoreRing
-from emucoll.harness.runtime.tcp.worker import Worker
+from emucoll.harness.runtime.tcp.worker_ranks import Worker
 
 class BreaksTheReport(TcpStoreRing):
     async def form(self, rank, job):
