@@ -15,6 +15,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
+from glob import glob
 from importlib.machinery import PathFinder
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
@@ -93,7 +94,9 @@ def installation_folders() -> list[Path]:
 @cache
 def _folders_with_packages(search_path: tuple[str, ...]) -> list[Path]:
     folders = (Path(entry).absolute() for entry in search_path)
-    return [path for path in folders if path != Path.cwd() and any(path.glob("*.dist-info/RECORD"))]
+    # Hooks of imports call this. `Path.glob` imports `glob` lazily, and so would come back here.
+    with_records = (path for path in folders if glob("*.dist-info/RECORD", root_dir=path))
+    return [path for path in with_records if path != Path.cwd()]
 
 
 def installed_path(file: str) -> str | None:

@@ -169,6 +169,9 @@ class _Flow:
                 self.reach(source, user, {shape})
             case ast.Await():
                 self.reach(source, user, {shape})
+            case ast.DictComp(value=None):  # it unpacks each dictionary with `**`
+                self._enumerated.add(shape)
+                self.reach(source, user, self._container(user, _parts(shape)))
             case _ if isinstance(user, Comprehension):
                 self.reach(source, user, self._container(user, {shape}))
             case _:

@@ -1,5 +1,6 @@
 """Each rank has the state of a process of its own, and is charged for its import."""
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -78,6 +79,21 @@ def test_a_module_that_a_function_imports_is_copied_too(emucoll: Commands, folde
     flags = "-np", 3, "--world", "virtual", "--program", "own:imports_late"
     ended = emucoll("run", *flags, "--json", cwd=folder)
     assert ended.exit_code == 0
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="Python 3.15 has introduced `lazy import`")
+@pytest.mark.parametrize(
+    ("statement", "function"),
+    [("import names", "names.next_name"), ("from names import next_name", "next_name")],
+)
+def test_a_lazily_imported_module_is_copied_too(
+    emucoll: Commands, folder: Path, statement: str, function: str
+) -> None:
+    (folder / "later.py").write_text(
+        f"lazy {statement}\ndef main(store, rank, n):\n    assert {function}() == '1'\n"
+    )
+    flags = "-np", 3, "--world", "virtual", "--program", "later:main"
+    assert emucoll("run", *flags, cwd=folder).exit_code == 0
 
 
 def test_ranks_with_the_same_seed_draw_the_same_numbers(emucoll: Commands, folder: Path) -> None:

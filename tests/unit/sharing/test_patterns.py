@@ -1,5 +1,6 @@
 """What ranks share of code as people write it, and what they never do."""
 
+import sys
 from pathlib import Path
 from textwrap import dedent, indent
 
@@ -275,6 +276,24 @@ def test_a_rank_that_changes_a_result_affects_no_other(name: str, tmp_path: Path
 )
 def test_subtle_changes_and_differences_are_seen(text: str, tmp_path: Path) -> None:
     source = module_of(text.replace("WAIT", "await comm.send(0)"))
+    assert run_sharing(source, tmp_path).said == run_plainly(source)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="Python 3.15 has introduced these")
+@pytest.mark.parametrize(
+    "change",
+    [
+        "[*part.values() for part in table][0]['own'].append(rank)",
+        "{**part for part in table}['peers']['own'].append(rank)",
+        "frozendict(table[0])['peers']['own'].append(rank)",
+    ],
+)
+def test_a_change_through_an_unpacked_or_frozen_copy_is_seen(change: str, tmp_path: Path) -> None:
+    source = module_of(f"""
+        table = [{{'peers': {{'own': [r]}}}} for r in range(n)]
+        {change}
+        await comm.send(table)
+        await comm.send(table)""")
     assert run_sharing(source, tmp_path).said == run_plainly(source)
 
 

@@ -103,11 +103,11 @@ def install(folder: str) -> None:
             marshal.dump(code, file)
         return code
 
-    def compile_with_marks(loader: Any, source: Any, path: Any, **options: Any) -> CodeType:
+    def compile_with_marks(loader: Any, source: Any, path: Any, *more: Any, **options: Any) -> Any:
         if (flags := flags_of(path)) is not None:
             tree = source if isinstance(source, ast.AST) else ast.parse(source, path)
             source = _Marker(flags).visit(tree)
-        return source_to_code(loader, source, path, **options)
+        return source_to_code(loader, source, path, *more, **options)
 
     SourceFileLoader.get_code = get_marked_code  # type: ignore[method-assign, assignment]
     SourceFileLoader.source_to_code = compile_with_marks  # type: ignore[method-assign, assignment]
