@@ -21,6 +21,7 @@ nav:
   - Guides:
       - guides/first-steps.md
       - guides/test-your-training-script.md
+      - guides/sweep-your-designs.md
       - guides/find-a-bottleneck.md
       - guides/write-a-formation.md
       - guides/write-an-allgather.md
