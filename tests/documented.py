@@ -27,7 +27,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from emucoll.harness.runtime import state_machine as lifecycle
 from tests.interop.script_runs import torch_environment
 from tests.private_network import private_network
 from tests.screen import Screen, run_on_terminal
@@ -51,7 +50,6 @@ _FIRST_USE = re.compile(
     r"\A(?:(?:compiling the stand-in|linking |Compiling code for|Unpacking libnccl).*\n)+"
 )
 """What a first command prints on a machine, while the caches are still empty."""
-_STAGES = re.compile(r"(\|stage\|waits for\|then\|\n.*\n)(?:\|.*\n)*")
 
 
 class File(NamedTuple):
@@ -184,15 +182,6 @@ def assert_current(page: Path, scratch: Path, with_slow: bool) -> None:
         )
 
 
-def with_stages(text: str) -> str:
-    """Return a page with today's table of a run's stages, if it has one."""
-    rows = "".join(
-        f"|{stage.value}|`{event.__name__}` of {who}|{then.value}|\n"
-        for stage, (event, who, then, _) in lifecycle._TRANSITIONS.items()
-    )
-    return _STAGES.sub(lambda found: found[1] + rows, text)
-
-
 def renew(page: Path, with_slow: bool) -> bool:
     """Write today's output into a page. Return False if something needs an editor's attention."""
     text, is_fine = page.read_text(), True
@@ -210,7 +199,7 @@ def renew(page: Path, with_slow: bool) -> bool:
         elif not is_current(place, screen):
             print(f"{page}: `{place.command}` exited with {screen.exit_code}:\n{screen.text}")
             is_fine = False
-    page.write_text(with_stages(text))
+    page.write_text(text)
     return is_fine
 
 

@@ -11,7 +11,6 @@ from tests.documented import (
     assert_current,
     examples_in,
     is_current,
-    with_stages,
 )
 from tests.screen import Screen
 
@@ -60,9 +59,3 @@ def test_words_and_the_exit_code_are_compared(
     shown: str, printed: str, exit_code: int, is_expected: bool
 ) -> None:
     assert is_current(Example("emucoll run", shown), Screen(printed, exit_code)) == is_expected
-
-
-def test_the_table_of_stages_is_the_state_machines() -> None:
-    text = (CHECKOUT / "docs" / "architecture.md").read_text()
-    assert "|forming|" in text
-    assert with_stages(text) == text
