@@ -329,8 +329,8 @@ def project(
             print(plan.name, plan.n, plan.total_s)
 
     The result is `ok` even if the job would fail to start. Its `fails` lists the sizes at which
-    that happens. Raises UsageError if an option is missing or wrong, Undecided if a plan uses an
-    algorithm that `emucoll validate` has not checked, and HarnessError if a simulation fails.
+    that happens. Raises UsageError if an option is missing or wrong, Undecided if a plan cannot be
+    projected, and HarnessError if a simulation fails.
 
     With `script` and `script_args`, your torchrun script replaces `plan` and `groups`. If it
     fails, the `result` of the exception RunFailed has its error.

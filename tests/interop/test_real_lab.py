@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from emucoll.harness.diagnosis.lab.torchrun_jobs import reserved_port
-from emucoll.harness.diagnosis.lab.torchrun_plans import FAULTS
+from emucoll.harness.diagnosis.lab.torchrun_plans import FAULTS, sample_plan
 from tests.cli.command import Commands
 from tests.interop.test_torch import torch_path as torch_path
 
@@ -35,11 +35,27 @@ def test_the_culprit_of_a_failing_job_is_named(
     assert any("train.py FAILED" in log.read_text() for log in logs)
 
 
-def test_the_stores_port_is_held_on_every_address_but_open_to_a_server() -> None:
+def test_the_stores_port_is_held_but_open_to_a_server() -> None:
     with reserved_port() as port:
         with socket.socket() as client, pytest.raises(OSError, match="already in use"):
-            client.bind(("127.1.2.3", port))  # as a worker of a run beside the lab would
+            client.bind(("127.0.0.1", port))  # as a worker of a run beside the lab would
         socket.create_server(("127.0.0.1", port)).close()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("hosts", [1, 2])
+def test_a_job_listens_only_on_loopback(
+    torch_path: dict[str, str], tmp_path: Path, hosts: int
+) -> None:
+    seed = next(seed for seed in range(1, 99) if sample_plan(seed, is_healthy=True).hosts == hosts)
+    words = ("lab", "--sets", "torchrun-healthy", "--seed", seed, "--seeds", 1)
+    with Commands(tmp_path).start(*words, env=torch_path) as running:
+        running.until(lambda: any(tmp_path.glob("*/tmp/emucoll-job-*/ready.*")))
+        job = psutil.Process(running.process.pid).children(recursive=True)
+        sockets = [each for process in job for each in process.net_connections("tcp")]
+        running.end(within_s=600)
+    listening_at = {each.laddr.ip for each in sockets if each.status == psutil.CONN_LISTEN}
+    assert listening_at == {"127.0.0.1"}
 
 
 @pytest.mark.full

@@ -30,6 +30,7 @@ _START_TIMEOUT_S, _JOB_TIMEOUT_S = 240, 400
 _ATTEMPTS = 3
 """On a busy machine a rank can miss the job's short timeout before the fault is due."""
 _SCRIPT = Path(__file__).with_name("scripts") / "train.py"
+_TORCHRUN = _SCRIPT.with_name("torchrun.py")
 _LOOPBACK = "127.0.0.1"
 _STDERR_FILES = "*stderr.log"
 _JOB_VARIABLE = "EMUCOLL_LAB_JOB"
@@ -112,12 +113,11 @@ def _attempt(plan: Plan, folder: Path, private: Path) -> str | None:
 def reserved_port() -> Iterator[int]:
     """Hold a port on which torchrun's store can listen, and which the kernel gives to nobody else.
 
-    The store binds all addresses, so the port has to be free on all of them. It also has to stay
-    free during the seconds in which torchrun imports PyTorch. The store can bind the port although
-    it is held, because both sockets have SO_REUSEADDR and this one never listens.
+    It has to stay free during the seconds in which torchrun imports PyTorch. The store can bind the
+    port although it is held, because both sockets have SO_REUSEADDR and this one never listens.
     """
     with socket.socket() as holder:
-        holder.bind(("", 0))
+        holder.bind((_LOOPBACK, 0))
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         yield holder.getsockname()[1]
 
@@ -135,7 +135,7 @@ def _run_agents(plan: Plan, folder: Path, private: Path, port: int) -> list[int]
                 (folder / f"{prefix}stderr.log").open("ab") as stderr,
             ):
                 agent = subprocess.Popen(
-                    [sys.executable, "-m", "torch.distributed.run", *options, _SCRIPT.name],
+                    [sys.executable, "-P", _TORCHRUN, *options, _SCRIPT.name],
                     stdin=subprocess.DEVNULL,
                     stdout=stdout,
                     stderr=stderr,

@@ -119,8 +119,8 @@ PROJECT_OPTIONS: OptionGroups = {
         ),
         Option(
             "--validation FILE",
-            "Result of `emucoll validate --out FILE`. You need it to project an algorithm of your "
-            "own, unless that algorithm is an AllGather written as an `async def` function.",
+            "Result of `emucoll validate --out FILE`. It gives the error of the model for an "
+            "algorithm of your own. Without it, that of a built-in one is reported.",
             multiple=True,
         ),
     ],
