@@ -10,7 +10,7 @@ from emucoll.harness.resilience.ett.spec import DEFAULT_PLAN, DEFAULT_PROFILE, E
 from emucoll.harness.spec.options.option import (
     BANDWIDTH,
     COUNT,
-    JOB_SIZES,
+    COUNTS,
     NAMES,
     NUMBER,
     SHARE,
@@ -27,7 +27,7 @@ _OPTIONS = {
         Option(
             "-n, -np, --nranks N,…",
             "Numbers of GPUs. Required unless --profile gives a number.",
-            JOB_SIZES,
+            COUNTS,
             dest="n",
         ),
         Option(

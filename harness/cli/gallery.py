@@ -8,11 +8,11 @@ from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.cli.output import try_save_with_chart
 from emucoll.harness.exit_codes import OK, USAGE
 from emucoll.harness.scaling.gallery.schema import GalleryResult, GallerySpec
-from emucoll.harness.spec.options.option import COUNT, JOB_SIZES, Option
+from emucoll.harness.spec.options.option import COUNT, COUNTS, Option
 
 _OPTIONS = [
     Option(
-        "-np, --nranks N,…", "Numbers of ranks. Default: the published sizes.", JOB_SIZES, dest="n"
+        "-np, --nranks N,…", "Numbers of ranks. Default: the published sizes.", COUNTS, dest="n"
     ),
     Option("--cluster NAME|FILE", "Cluster to simulate. Default: `h100-roce-98k`."),
     Option(

@@ -3,10 +3,11 @@ these functions.
 
 `98,304`, `98_304`, `96K` and `1e5` are whole numbers; K, M and G are powers of 1,024, as in
 nccl-tests. Values are exact. A text that is no number raises a UsageError that shows what is
-expected. If a text can be understood in several ways, `remark_on_number` and `remark_on_list`
-return how it was understood.
+expected, and so does a list of counts whose commas are ambiguous. The functions `remark_on_…`
+return how a text was read that its author may have meant otherwise.
 """
 
+import math
 import re
 from collections.abc import Callable, Hashable, Iterable
 from fractions import Fraction
@@ -32,20 +33,21 @@ to become a float.
 """
 _MAX_CHARACTERS = 200
 """The most characters of one number with its unit."""
-_LARGEST_LIKELY_COUNT = 10_000_000
-"""The largest plausible number of ranks. Above it `128,256,512` is a list, and not 128 million."""
-_ROUND_UNIT, _MAX_ODD_FACTOR = 512, 15
-"""A round size of a job is a multiple of the first, and a power of two times at most the second."""
+_MAX_ODD_FACTOR = 15
+"""A round number is a power of two times at most this, such as 98,304 = 3 × 2¹⁵."""
 
 # Lengths are limited because the exact value of 1e999999999 would not fit into memory.
 _NUMBER = r"(?:(?:\d{1,3}(?:[,_']\d{3})+|\d{1,40})(?:\.\d{0,40})?|\.\d{1,40})(?:e[+-]?\d{1,3})?"
 _QUANTITY = re.compile(
     rf"(?P<sign>[+-]?)(?P<number>{_NUMBER})\s*(?P<unit>[a-zµμ]*)\s*", re.ASCII | re.IGNORECASE
 )
-_NUMBER_WITH_COMMAS = re.compile(r"(?<![\d.])[1-9]\d{0,2}(?:,\d{3})+(?![\d=]|-\d+=)", re.ASCII)
-"""A number with commas between thousands, such as `98,304`. It does not match `8192,304`, nor the
-`7=20,100=5` or `7=20,100-107=5` of ranks and their values.
+_NUMBER_WITH_COMMAS = re.compile(
+    r"(?:(?<![\d.])|(?<=\.\.))[1-9]\d{0,2}(?:,\d{3})+(?![\d=]|-\d+=)", re.ASCII
+)
+"""A number with commas between thousands, such as `98,304`, also at the end of a series. It does
+not match `8192,304`, nor the `7=20,100=5` or `7=20,100-107=5` of ranks and their values.
 """
+_SERIES_DOTS = re.compile(r"\.{2,3}|…")
 _DIGITS = re.compile(r"\d{1,40}", re.ASCII)
 _DOTTED_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+", re.ASCII)
 """A number such as `98.304`, which is 98,304 in half of Europe."""
@@ -152,10 +154,17 @@ def split_list(text: str) -> list[str]:
     """Split a list at its commas, and strip the parts. A comma that can only separate thousands
     does not split: `100,000` and `131,072` stay one number each, since no item would begin with 0.
     """
-    return [
-        part.strip()
-        for part in _NUMBER_WITH_COMMAS.sub(_join_if_one_number, normalize_text(text)).split(",")
-    ]
+    joined = _NUMBER_WITH_COMMAS.sub(_join_before_zero, normalize_text(text))
+    return [part.strip() for part in joined.split(",")]
+
+
+def join_list(items: Iterable[str]) -> str:
+    """Return a list as an option takes it. If a comma might be read as a separator of thousands,
+    the commas are followed by spaces.
+    """
+    texts = list(items)
+    compact = ",".join(texts)
+    return ", ".join(texts) if _NUMBER_WITH_COMMAS.search(compact) else compact
 
 
 def strip_thousands_commas(text: str) -> str:
@@ -165,32 +174,45 @@ def strip_thousands_commas(text: str) -> str:
     return _NUMBER_WITH_COMMAS.sub(lambda match: match[0].replace(",", ""), normalize_text(text))
 
 
-def _join_if_one_number(match: re.Match[str]) -> str:
-    """Return matched digits with commas, with the commas removed if they can only be one number. No
-    item of a list begins with 0, so `100,000` is one number, whereas `128,256` may be two.
-    """
+def _join_before_zero(match: re.Match[str]) -> str:
     return match[0].replace(",", "") if ",0" in match[0] else match[0]
 
 
-def _join_round_numbers(text: str, expects_large: bool) -> str:
-    """Return a list without the commas of round numbers such as 98,304, which is 3 × 2¹⁵. Hardly
-    any two items of a list look like that by chance.
-
-    In `16,384` the parts are round as well. That stays a list, unless the option `expects_large`
-    numbers and no further items continue the list.
+def split_numbers(text: str) -> list[str]:
+    """Split a list of counts or sizes, in which `98,304` is one number and `128,256` are two.
+    Raises UsageError if a comma may be either, as in `12,500`.
     """
+    is_sequence = _is_sequence(text)
 
-    def join(match: re.Match[str]) -> str:
-        parts = match[0].split(",")
-        joined = int("".join(parts)) if len(match[0]) <= _MAX_CHARACTERS else 1
-        if joined % _ROUND_UNIT or not _is_round(joined):
-            return match[0]
-        may_be_list = all(_is_round(int(part)) for part in parts)
-        if may_be_list and (not expects_large or _is_within_sorted_list(text, len(parts))):
-            return match[0]
-        return str(joined)
+    def read_commas(match: re.Match[str]) -> str:
+        written, joined = match[0], match[0].replace(",", "")
+        groups = written.split(",")
+        if ",0" in written:  # no item of a list begins with 0
+            return joined
+        has_round_groups = all(_is_round(int(group)) for group in groups)
+        if has_round_groups and is_sequence:  # 8,192,98304
+            return written
+        if len(joined) <= _MAX_CHARACTERS and _is_round(int(joined)):  # 98,304 and 16,384
+            return joined
+        if has_round_groups or is_sequence:  # 128,256 and 17,79,163
+            return written
+        raise UsageError(
+            f"{quoted(written)} is ambiguous: a comma may separate thousands or numbers. Leave it "
+            f"out for one number, or write {quoted(', '.join(groups))} for a list."
+        )
 
-    return _NUMBER_WITH_COMMAS.sub(join, normalize_text(text))
+    return split_list(_NUMBER_WITH_COMMAS.sub(read_commas, normalize_text(text)))
+
+
+def _is_sequence(text: str) -> bool:
+    """Return whether the commas divide a text into three or more numbers that are in order. That
+    holds for `7,17,79,163`, but hardly by chance for thousands, as in `8192,98,304`.
+    """
+    if ", " in text:  # who puts spaces between numbers means something else by a bare comma
+        return False
+    items = split_list(_SERIES_DOTS.sub(", ", text))
+    numbers = [number for number in map(_parse_exact_number, items) if number is not None]
+    return len(numbers) == len(items) > 2 and sorted(numbers) in (numbers, numbers[::-1])
 
 
 def _is_round(number: int) -> bool:
@@ -202,7 +224,7 @@ def expand_series(part: str, parse: Callable[[str], int] = parse_count) -> list[
     """Return the numbers of a doubling series: `128..1024` is 128, 256, 512 and 1024. The last
     number always belongs to it. Any other part of a list is returned alone. Raises UsageError.
     """
-    ends = re.split(r"\.{2,3}|…", part)
+    ends = _SERIES_DOTS.split(part)
     if len(ends) == 1:
         return [part]
     if len(ends) > 2 or not 0 < parse(ends[0]) <= parse(ends[1]):
@@ -215,16 +237,9 @@ def expand_series(part: str, parse: Callable[[str], int] = parse_count) -> list[
     return [*(str(number) for number in doubled if number < last), str(last)]
 
 
-def split_numbers(text: str, expects_large: bool = False) -> list[str]:
-    """Split a list of counts or sizes, in which `98,304` is one number. With `expects_large`, so is
-    `16,384`.
-    """
-    return split_list(_join_round_numbers(text, expects_large))
-
-
-def parse_counts(text: str, expects_large: bool = False) -> tuple[int, ...]:
+def parse_counts(text: str) -> tuple[int, ...]:
     """Return the whole numbers of a list such as `8192,98304` or `128..2048`, in their order.
-    `expects_large` is as for `split_numbers`. Raises UsageError.
+    Raises UsageError.
     """
 
     def parse(number: str) -> int:
@@ -235,7 +250,7 @@ def parse_counts(text: str, expects_large: bool = False) -> tuple[int, ...]:
                 f"{quoted(text)}: expected whole numbers, as in 16384,98304 or 32..512: {error}"
             ) from None
 
-    parts = split_numbers(text, expects_large)
+    parts = split_numbers(text)
     counts = tuple(parse(number) for part in parts for number in expand_series(part, parse))
     reject_duplicates(text, counts)
     return counts
@@ -325,49 +340,33 @@ def remark_on_thousands(text: str) -> str | None:
     return f"{text.strip()} is read as {joined}."
 
 
-def remark_on_numbers(text: str, expects_large: bool = False) -> str | None:
-    """Return a warning that says how an ambiguous list of numbers was understood: about its commas,
-    or else about its first ambiguous number. Return None if nothing is ambiguous.
+def remark_on_numbers(text: str) -> str | None:
+    """Return a warning that says how a list of counts or sizes was read: about its commas between
+    thousands, or else about its first ambiguous number. Raises UsageError like `split_numbers`.
     """
-    joined = _join_round_numbers(text, expects_large)
-    if joined != normalize_text(text):
+    parts = split_numbers(text)
+    if parts != split_list(text):
         return (
-            f"{text.strip()} is read as {', '.join(split_list(joined))}. If a comma separates two "
-            "numbers, put a space after it."
+            f"{text.strip()} is read as {', '.join(parts)}. If a comma separates two numbers, put "
+            "a space after it."
         )
-    parts = split_list(text.replace("..", ", "))  # both ends of a series count as numbers
-    part_remarks = filter(None, map(remark_on_number, parts))
-    return remark_on_list(text) or next(part_remarks, None)
+    numbers = (end for part in parts for end in _SERIES_DOTS.split(part))
+    remarks = [remark_on_list(text, largest=0), *map(remark_on_number, numbers)]
+    return next(filter(None, remarks), None)
 
 
-def remark_on_list(text: str, largest: int = _LARGEST_LIKELY_COUNT) -> str | None:
-    """Return a warning that says how a list was understood if one of its commas may separate
-    thousands, as in `98,304`; otherwise None. No number above `largest` can have been meant.
+def remark_on_list(text: str, largest: float = math.inf) -> str | None:
+    """Return a warning that says how `split_list` has read a comma that may separate thousands, as
+    in `98,304`; otherwise None. No number above `largest` can have been meant.
     """
     for match in _NUMBER_WITH_COMMAS.finditer(normalize_text(text)):
-        joined = match[0].replace(",", "")
-        was_taken_for_one_number = _join_if_one_number(match) == joined
-        if was_taken_for_one_number:
+        joined, groups = match[0].replace(",", ""), match[0].split(",")
+        if ",0" in match[0]:
             return f"{match[0]} is read as one number, {joined}."
-        numbers = match[0].split(",")
-        # It was taken for a list. That needs no remark if all items are powers of two, as numbers
-        # of ranks often are, or if the one number would be implausibly large.
-        is_surely_list = all(int(number).bit_count() == 1 for number in numbers)
-        is_surely_list |= _is_within_sorted_list(text, len(numbers))
-        if int(joined) <= largest and not is_surely_list:
-            several = f"{', '.join(numbers[:-1])} and {numbers[-1]}"
+        has_powers_of_two = all(int(group).bit_count() == 1 for group in groups)
+        if float(joined) <= largest and not has_powers_of_two and not _is_sequence(text):
             return (
-                f"{match[0]} is read as {len(numbers)} numbers, {several}. If you meant {joined}, "
-                "leave the comma out."
+                f"{match[0]} is read as {len(groups)} numbers, {', '.join(groups[:-1])} and "
+                f"{groups[-1]}. If you meant {joined}, leave the comma out."
             )
     return None
-
-
-def _is_within_sorted_list(text: str, part_length: int) -> bool:
-    """Return whether a list has more than `part_length` numbers, and all are in order. That holds
-    for `7,17,79,163`, but hardly by chance if a comma separates thousands, as in `8192,98,304`.
-    """
-    parts = split_list(re.sub(r"\.{2,3}|…", ", ", text))
-    numbers = [number for part in parts if (number := _parse_exact_number(part)) is not None]
-    is_sorted = sorted(numbers) in (numbers, numbers[::-1])
-    return is_sorted and len(numbers) == len(parts) > part_length

@@ -6,20 +6,24 @@ from pathlib import Path
 import pytest
 
 from emucoll.harness.cli import decorator
+from emucoll.harness.scaling.project.options import parse_project_spec
 from tests.cli.in_process import in_process, refusal
 
 PROJECT = ("project", "--plan", "ncclx", "--cluster", "ethernet-64", "--draws", 0)
 
 
-def test_an_ambiguous_comma_is_reported_with_both_readings(tmp_path: Path) -> None:
+def test_an_ambiguous_comma_is_reported_or_refused(tmp_path: Path) -> None:
     ended = in_process(*PROJECT, "-np", "8,016", "--out", tmp_path, "--json")
     assert "-np 8,016 is read as one number, 8016." in ended.err
     assert ended.exit_code == 2, "there are 64 places"
-    ended = in_process(*PROJECT, "-np", "8,160", "--json")
-    assert [ended.document["spec"]["n"], ended.exit_code] == [[8, 160], 2]
-    both = "-np 8,160 is read as 2 numbers, 8 and 160. If you meant 8160, leave the comma out."
-    assert both in ended.err
-    assert ended.warnings["reading"] == both
+    assert "'8,200' is ambiguous" in refusal(*PROJECT, "-np", "8,200")
+    ended = in_process(*PROJECT, "-np", "8, 200", "--json")
+    assert [ended.document["spec"]["n"], ended.exit_code] == [[8, 200], 2]
+
+
+def test_a_list_from_python_is_never_ambiguous() -> None:
+    for sizes in ([50, 100], [98, 304]):
+        assert list(parse_project_spec({"plan": "ncclx", "np": sizes}).n) == sizes
 
 
 def test_the_reading_of_an_ambiguous_number_is_saved(tmp_path: Path) -> None:

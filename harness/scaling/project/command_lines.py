@@ -12,6 +12,7 @@ from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.project.workloads import projection_of
 from emucoll.harness.spec.groups import format_groups
 from emucoll.harness.spec.layouts import Layout
+from emucoll.harness.spec.numbers import join_list
 from emucoll.harness.spec.options.run import DEFAULTS, RUN_OPTIONS_BY_KEY
 from emucoll.harness.spec.profiles.job_keys import SKEW, SKEW_FACTOR
 from emucoll.harness.spec.profiles.loader import with_change
@@ -90,7 +91,7 @@ def _options(job: ProjectSpec) -> Iterator[tuple[str, list[str]]]:
         elif isinstance(value, bool):
             yield name, [flag if value else f"--no-{flag.removeprefix('--')}"]
         elif isinstance(value, tuple):
-            yield name, [flag, ",".join(map(str, value)) or "none"]
+            yield name, [flag, join_list(map(str, value)) or "none"]
         else:
             yield (
                 name,

@@ -14,7 +14,7 @@ from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
 from emucoll.harness.spec.options.keywords import parse_keywords
 from emucoll.harness.spec.options.option import (
     COUNT,
-    JOB_SIZES,
+    COUNTS,
     NAMES,
     SIZE,
     TIME,
@@ -33,7 +33,7 @@ PROJECT_OPTIONS: OptionGroups = {
         Option(
             "-np, --nranks N,…",
             "Numbers of ranks, such as `8192,98304`. The largest supported number is 33,554,432.",
-            JOB_SIZES,
+            COUNTS,
             dest="n",
             required=True,
         ),

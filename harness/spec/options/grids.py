@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.numbers import expand_series, split_list
+from emucoll.harness.spec.numbers import expand_series, split_list, split_numbers
 from emucoll.harness.spec.options.option import COUNT, SIZE, Option, OptionGroups
 from emucoll.harness.spec.options.parameters import PARAM, Values, parse_parameters, with_parameters
 from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY, SHARED_OPTIONS, make_spec
@@ -248,9 +248,10 @@ def _split_values(option: Option, written_key: str, value: object) -> Sequence[_
     if option.list_type is None:
         # On the command line such a list is a repeated option, or one text with commas.
         return [tuple(texts) if option.multiple else ",".join(texts)]
+    split = split_numbers if is_whole_number else split_list
+    parts = [part for text in texts for part in split(text)]
     for text in texts:
         option.list_type.warn_if_ambiguous(written_key, text)
-    parts = [part for text in texts for part in split_list(text)]
     if is_whole_number:  # a part may be a series such as 128..2048
         parse = COUNT.parse if option.type is COUNT else SIZE.parse
         return [number for part in parts for number in expand_series(part, parse)]

@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from emucoll.errors import ErrorCode, UsageError
+from emucoll.harness.spec.numbers import join_list
 from emucoll.harness.spec.options.option import OptionGroups
 from emucoll.harness.spec.options.parameters import PARAM
 from emucoll.harness.spec.suggestions import suggest_name
@@ -36,7 +37,7 @@ def parse_keywords(groups: OptionGroups, values: Mapping[str, object]) -> dict[s
             # On the command line, a list is a repeated option, or one text with commas.
             parsed = [
                 parser.type.convert(text, param=parser, ctx=None)
-                for text in (texts if option.multiple else [",".join(texts)])
+                for text in (texts if option.multiple else [join_list(texts)])
             ]
         except click.ClickException as error:
             raise UsageError(error.format_message()) from None

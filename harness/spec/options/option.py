@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field
-from functools import cache, partial
+from functools import cache
 from typing import Any, TypeAlias
 
 import click
@@ -78,12 +78,6 @@ class _RankListType(ParsedType):
 
 COUNT = ParsedType("number", numbers.parse_count, numbers.remark_on_number)
 COUNTS = ParsedType("numbers", numbers.parse_counts, numbers.remark_on_numbers)
-JOB_SIZES = ParsedType(
-    "numbers",
-    partial(numbers.parse_counts, expects_large=True),
-    partial(numbers.remark_on_numbers, expects_large=True),
-)
-"""The ranks of jobs that are only calculated, and so are usually thousands."""
 NUMBER = ParsedType("number", numbers.parse_number, numbers.remark_on_number)
 SHARE = ParsedType("share", numbers.parse_share)
 RANKS = _RankListType("ranks", numbers.parse_ranks, numbers.remark_on_list)

@@ -19,7 +19,7 @@ from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.layouts import Layout, make_group_kinds, parse_grouping
 from emucoll.harness.spec.library import MAX_ALL_REAL_BY_DEFAULT
 from emucoll.harness.spec.library_bootstrap import DEFAULT_CLUSTER
-from emucoll.harness.spec.numbers import parse_count, parse_names, remark_on_numbers, split_list
+from emucoll.harness.spec.numbers import parse_count, parse_names, remark_on_list, split_list
 from emucoll.harness.spec.options.option import (
     COUNT,
     COUNTS,
@@ -94,7 +94,7 @@ RUN_OPTIONS: OptionGroups = {
             "Number of ranks on each emulated host. A list such as `7,8,8` gives hosts of "
             "different sizes. If there are more hosts than entries, the list repeats. Default: "
             "the number of GPUs per host of the cluster, or 8 without a cluster.",
-            ParsedType("numbers", _parse_ranks_per_host, remark_on_numbers),
+            ParsedType("numbers", _parse_ranks_per_host, remark_on_list),
             default=None,
         ),
         Option(

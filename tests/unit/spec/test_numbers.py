@@ -7,6 +7,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.numbers import (
+    join_list,
     parse_count,
     parse_counts,
     parse_names,
@@ -94,8 +95,8 @@ def test_lists_and_shares() -> None:
     assert parse_share("90%") == parse_share("0.9") == 0.9
 
 
-def test_a_list_with_a_comma_that_may_part_thousands_stays_one_and_is_remarked_on() -> None:
-    assert parse_counts("24,200") == (24, 200)
+def test_a_comma_between_ranks_that_may_part_thousands_is_remarked_on() -> None:
+    assert parse_ranks("98,304") == (98, 304)
     assert remark_on_list("98,304") == (
         "98,304 is read as 2 numbers, 98 and 304. If you meant 98304, leave the comma out."
     )
@@ -103,23 +104,45 @@ def test_a_list_with_a_comma_that_may_part_thousands_stays_one_and_is_remarked_o
 
 
 @pytest.mark.parametrize(
-    ("text", "to_run", "to_project"),
+    ("text", "counts"),
     [
-        ("98,304", (98_304,), (98_304,)),
-        ("8192,65,536", (8192, 65_536), (8192, 65_536)),
-        ("4,194,304", (4_194_304,), (4_194_304,)),
-        ("16,384", (16, 384), (16_384,)),
-        ("8,192,98304", (8, 192, 98_304), (8, 192, 98_304)),
-        ("16, 384", (16, 384), (16, 384)),
-        ("64,512", (64, 512), (64, 512)),
-        ("96,256", (96, 256), (96, 256)),
+        ("98,304", (98_304,)),
+        ("8192,65,536", (8192, 65_536)),
+        ("4,194,304", (4_194_304,)),
+        ("16,384", (16_384,)),
+        ("512,16,384", (512, 16_384)),
+        ("8, 16,384", (8, 16_384)),
+        ("8,192, 16,384", (8192, 16_384)),
+        ("24,576..98,304", (24_576, 49_152, 98_304)),
     ],
 )
-def test_a_round_number_with_commas_is_one_number(
-    text: str, to_run: tuple[int, ...], to_project: tuple[int, ...]
-) -> None:
-    assert parse_counts(text) == to_run
-    assert parse_counts(text, expects_large=True) == to_project
+def test_a_round_number_with_commas_is_one_number(text: str, counts: tuple[int, ...]) -> None:
+    assert parse_counts(text) == counts
+    assert "put a space after it" in (remark_on_numbers(text) or "")
+
+
+@pytest.mark.parametrize("text", ["8,192,98304", "16, 384", "64,512", "96,256", "24, 200"])
+def test_other_commas_separate_numbers(text: str) -> None:
+    assert parse_counts(text) == tuple(map(int, text.split(",")))
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("24,200", "24, 200"),
+        ("4,500,300", "4, 500, 300"),
+        ("131072,12,500", "12, 500"),
+        ("98,304,196,608", "98, 304, 196, 608"),
+    ],
+)
+def test_an_ambiguous_comma_is_refused(text: str, advice: str) -> None:
+    with pytest.raises(UsageError, match=f"is ambiguous.*write '{advice}' for a list"):
+        parse_counts(text)
+
+
+@pytest.mark.parametrize("counts", [(8, 16), (50, 100), (98, 304), (16, 384), (8192, 98_304)])
+def test_a_joined_list_is_read_as_it_was(counts: tuple[int, ...]) -> None:
+    assert parse_counts(join_list(map(str, counts))) == counts
 
 
 def test_no_number_of_a_list_begins_with_a_zero() -> None:
@@ -129,17 +152,12 @@ def test_no_number_of_a_list_begins_with_a_zero() -> None:
 
 @pytest.mark.parametrize("text", ["128,256", "128,256,512,1024", "100,200,300", "8192,98304", "8"])
 def test_a_list_that_is_meant_as_one_needs_no_remark(text: str) -> None:
-    assert remark_on_list(text) is None
+    assert remark_on_list(text) is remark_on_numbers(text) is None
 
 
 @pytest.mark.parametrize("text", ["7,17,37,79,163", "17,79,163", "900,300,70", "2..8,24,100"])
 def test_a_sorted_list_needs_no_remark(text: str) -> None:
     assert remark_on_numbers(text) is None
-
-
-@pytest.mark.parametrize("text", ["4,500,300", "512,16,384", "8,192, 16,384", "131072,12,500"])
-def test_thousands_in_a_list_keep_their_remark(text: str) -> None:
-    assert "leave the comma out" in (remark_on_numbers(text) or "")
 
 
 def test_an_ambiguous_number_gets_a_remark() -> None:

@@ -50,6 +50,11 @@ def test_ranks_go_by_both_names_of_the_command_line() -> None:
     assert expand_options({"nranks": 8}) == expand_options({"np": 8})
 
 
+def test_commas_between_thousands_are_read_as_on_the_command_line() -> None:
+    specs = expand_options({"np": ["1,536", 50, 100]})
+    assert [spec.nranks for spec in specs] == [1536, 50, 100]
+
+
 def test_every_combination_in_order() -> None:
     specs = expand_options({"np": [4, 8], "allgather": "ring,ring-bidir", "steps": 1})
     assert [(spec.nranks, spec.allgather) for spec in specs] == [
@@ -66,6 +71,7 @@ def test_every_combination_in_order() -> None:
         ({}, "np is missing"),
         ({"np": 8, "formaton": "ring"}, "did you mean 'formation'"),
         ({"np": "many"}, "-np.*'many'"),
+        ({"np": "12,500"}, "'12,500' is ambiguous"),
         ({"np": 8, "steps": "few"}, "--steps.*'few'"),
         ({"np": 8, "steps": True}, "--steps"),
         ({"np": 8, "record": 1}, "record is 1: expected true or false"),
