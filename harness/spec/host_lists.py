@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterable, Iterator
 
 from emucoll.errors import UsageError
+from emucoll.harness.spec.host_tables import WORD, read_rows
 from emucoll.harness.spec.numbers import reject_duplicates
 from emucoll.harness.spec.text_files import is_file, read_text
 from emucoll.harness.spec.user_text import quoted
@@ -21,23 +22,23 @@ MAX_SLOTS = 1024
 _VALID_HOST_NAME = re.compile(r"(?:\w|::)[\w.:@/%-]{0,252}", re.ASCII)
 """A host's name. It goes into a command, so it is no option and has nothing that a shell reads."""
 _RANGE = re.compile(r"(.*?)\[(\d{1,9}(?:-\d{1,9})?(?:,\d{1,9}(?:-\d{1,9})?)*)\](.*)", re.ASCII)
-_WORD = re.compile(r"(?:\[[\d,-]*\]|[^\s,;])+")
-_CELL = re.compile(r'(?:"[^"]*"|\[[\d,-]*\]|[^,;\t])*')
 _HOST_WITH_SLOTS = re.compile(
     r"(?:\d{1,9}\*)?"  # LSF: 8*host
     r"(?P<user>[^@]*@)?(?:\[(?P<address>[^\]]*:[^\]]*)\]|(?P<name>[^:*]+))"
     r"(?::(?P<slots>\d{1,9})(?::\w+)?|\*\d{1,9})?",  # MPICH: host:8[:interface]; Slurm: host*8
     re.ASCII,
 )
-_COMMENTS_AND_SETTINGS = re.compile(
-    r"#.*"
-    r"|^\s*rank\s+\d+\s*="  # Open MPI's rankfile: rank 0=host slot=0-3
+_SETTINGS = re.compile(
+    r"^\s*rank\s+\d+\s*="  # Open MPI's rankfile: rank 0=host slot=0-3
     r"|(?<![\w-])[\w-]{1,30}\s?=\s?\S+"  # slots=8, ifhn=10.0.0.1
     r"|(?<=\d)\s+\S+@\S+\s+(?:UNDEFINED|<NULL>|\d[\d,:]*)\s*$",  # SGE: host 8 queue@host binding
     re.ASCII,
 )
-_HOST_TITLE = re.compile(r"(?:host|node|machine)[ _-]?(?:name|list)?s?", re.IGNORECASE)
-_FALLBACK_HOST_TITLE = re.compile(r"names?|ip|(?:ip[ _-]?)?address(?:es)?", re.IGNORECASE)
+_HOST_TITLES = (
+    r"(?:host|node|machine)(?:name|list)s?|hosts?|node|machines?",
+    r"nodes",  # in the output of sinfo this is a count, and NODELIST has the names
+    r"names?|ip|(?:ip)?address(?:es)?",
+)
 
 
 def parse_hosts(text: str) -> tuple[str, ...]:
@@ -59,7 +60,7 @@ def expand_hosts(text: str, error_prefix: str) -> Iterator[str]:
     """Yield the host names in a list, with Slurm's ranges expanded: `n[01-02],a:8` gives n01, n02
     and a. Raises UsageError, which begins with `error_prefix`.
     """
-    pending = _WORD.findall(text)[::-1]  # a stack, with the next word on top
+    pending = WORD.findall(text)[::-1]  # a stack, with the next word on top
     for _ in range(MAX_LISTED):
         # Replace the top word by its expansions, until the top is a name without a range.
         while pending and (match := _RANGE.fullmatch(pending[-1])) is not None:
@@ -130,67 +131,11 @@ def _hosts_in_file(path: str) -> Iterator[str]:
     """Yield the hosts that a file names, with repetitions. The file is a scheduler's host file, or
     a table with a column of hosts. Raises UsageError.
     """
-    lines = read_text(path, f"--hosts {path}").splitlines()
-    rows = [(number, _COMMENTS_AND_SETTINGS.sub("", line)) for number, line in enumerate(lines, 1)]
-    # Empty lines, and rules such as `-----`, are dropped.
-    rows = [(number, line) for number, line in rows if re.search(r'[^\s,;"=-]', line)]
-
-    # Look for a header, which has a title such as "hostname", above the first host.
-    for index, (_, line) in enumerate(rows):
-        if (column := _host_column(line)) is not None:
-            if len(_cells(line)) > 1:  # what stands above the header of a table is a title
-                yield from _hosts_in_table(rows[index + 1 :], column, path)
-                return
-            if index == 0:  # the header of a single column
-                rows = rows[1:]
-                break
-        if len(line.split()) == 1 and re.search(r"\d", line):
-            break  # a single word with a digit is a host, so no header can follow
-
-    # The file is no table, so every word of a line may be a host.
-    for number, line in rows:
-        first, *others = _WORD.findall(line.replace('"', " "))
+    option = f"--hosts {path}"
+    for row in read_rows(read_text(path, option), _HOST_TITLES, option):
+        words = WORD.findall(_SETTINGS.sub("", row.hosts))
         # Numbers after a name count its slots or list its cores, and are dropped. A word with "::"
         # is an IPv6 address, and stays.
-        if not first.isdigit():
-            others = [word for word in others if not re.fullmatch(r"[\d:-]+", word) or "::" in word]
-        yield from expand_hosts(" ".join([first, *others]), f"--hosts {path}, line {number}")
-
-
-def _host_column(line: str) -> int | None:
-    """Return the column of the hosts if this line is the header of a table, else None."""
-    if re.search(r"\d", line):  # a line with a digit is taken for data, not for titles
-        return None
-    cells = _cells(line)
-    # NODES is tried last: in the output of sinfo it is a count, and NODELIST has the names.
-    columns = sorted(range(len(cells)), key=lambda column: cells[column].lower() == "nodes")
-    # Titles such as "host" or "node" are preferred to vaguer ones such as "name" or "ip".
-    for title in (_HOST_TITLE, _FALLBACK_HOST_TITLE):
-        for column in columns:
-            if title.fullmatch(cells[column].removesuffix(":")):
-                return column
-    return None
-
-
-def _hosts_in_table(rows: Iterable[tuple[int, str]], column: int, path: str) -> Iterator[str]:
-    """Yield the hosts in one column of a table. Each of `rows` is a line's number in the file
-    `path`, for errors, and its text. Raises UsageError.
-    """
-    for number, line in rows:
-        error_prefix, cells = f"--hosts {path}, line {number}", _cells(line)
-        if cells[0].lower() == "total":
-            continue  # a spreadsheet's sums
-        if len(cells) <= column or not cells[column]:
-            raise UsageError(f"{error_prefix}: column {column + 1}, which has the hosts, is empty")
-        yield from expand_hosts(cells[column], error_prefix)
-
-
-def _cells(line: str) -> list[str]:
-    """Split a line of a table at commas, semicolons or tabs; at spaces if it has none of those.
-    Quoted cells and ranges such as `[1,3]` stay whole.
-    """
-    cells, position = [], 0
-    while position <= len(line) and (cell := _CELL.match(line, position)) is not None:
-        cells.append(cell[0].strip().strip('"'))
-        position = cell.end() + 1  # skips the separator
-    return cells if len(cells) > 1 else cells[0].split()
+        if words and not words[0].isdigit():
+            words[1:] = [w for w in words[1:] if not re.fullmatch(r"[\d:-]+", w) or "::" in w]
+        yield from expand_hosts(" ".join(words), f"{option}, line {row.line_number}")

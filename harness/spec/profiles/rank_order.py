@@ -16,12 +16,12 @@ from typing import Any
 import numpy as np
 
 from emucoll.errors import UsageError
+from emucoll.harness.spec.host_tables import WORD, Row, read_rows
 from emucoll.harness.spec.profiles.clusters import Cluster, Hosts
 from emucoll.harness.spec.text_files import parse_json, read_text
 from emucoll.harness.spec.user_text import normalize_text, quoted
 
-_TITLES = re.compile(r"(?:(?:rank|host|node|machine|server)s?(?:name|list|id)?s?|names?)+")
-"""The letters of the titles that a spreadsheet or Slurm prints above its columns."""
+_HOST_TITLES = (r"(?:host|node|machine|server)s?(?:name|list|id)?s?|names?",)
 _RANK_AND_HOST = re.compile(
     r"(?:rank\s*)?(?P<rank>\d{1,9})\s*"
     r"(?:[:=]\s*(?P<host>[^\s:=]+)|[\s,;]+(?P<name>[^\s:=,;]*[a-z][^\s:=,;]*))(?:\s+slot=\S+)?",
@@ -30,8 +30,6 @@ _RANK_AND_HOST = re.compile(
 """A line with a rank and its host. Without a colon, the host must be a name: two numbers would be
 the hosts of two ranks.
 """
-_MAX_HEADER_LINE = 20
-"""A title above a table has a few lines, while a list of hosts may have millions to search."""
 _ZERO_DECIMALS = re.compile(r"^(\d+)[.,]0{1,2}$", re.ASCII)
 """A whole number as a spreadsheet prints it. With three zeros, it could mean thousands."""
 _NUMBER = re.compile(r"-?\d{1,18}", re.ASCII)
@@ -97,35 +95,19 @@ def _begins_with_title(names: list[str], surplus: int) -> bool:
 
 def _read_hosts(path: str, error_prefix: str) -> list[Any]:
     """Return each rank's host, as the number or name that the file has for it, in rank order."""
-    text = normalize_text(read_text(path, error_prefix)).strip()
-    if text.startswith("["):  # a JSON list
-        return list(parse_json(text, error_prefix))
+    text = normalize_text(read_text(path, error_prefix))
+    if text.lstrip().startswith("["):  # a JSON list
+        return list(parse_json(text.strip(), error_prefix))
     return _parse_host_lines(error_prefix, text)
-
-
-def _is_header(line: str, below: list[str]) -> bool:
-    """Return whether a line holds only titles of columns, such as `Rank, Hostname`. A line that
-    recurs among the lines `below` it is a host that happens to have such a name.
-    """
-    letters = re.sub(r"[\W_]+", "", line.lower())
-    # Titles are short, and the limit bounds the time that the pattern takes.
-    return len(letters) < 64 and _TITLES.fullmatch(letters) is not None and line not in below
 
 
 def _parse_host_lines(error_prefix: str, text: str) -> list[int | str]:
     """Return the hosts in these lines of text, in the order of their ranks."""
-    # Drop comments, empty lines and the header; a table's rows become lines `RANK: HOST`.
-    lines = [line.partition("#")[0].strip() for line in text.splitlines()]
-    lines = [line for line in lines if _cells(line)]
-    if lines and (table := _table_as_labelled_lines(error_prefix, lines)) is not None:
-        lines = table
-    elif lines and _is_header(lines[0], lines[1:]):
-        del lines[0]
-
+    lines = [_as_line(error_prefix, row) for row in read_rows(text, _HOST_TITLES, error_prefix)]
     # Unless every line pairs a rank with a host, the text is a plain list of hosts.
     pairs = [pair for pair in map(_RANK_AND_HOST.fullmatch, lines) if pair is not None]
     if not pairs or len(pairs) < len(lines):
-        return [_parse_host(cell) for line in lines for cell in _cells(line)]
+        return [_parse_host(cell) for line in lines for cell in WORD.findall(line)]
     # The pattern calls the host `host` after a colon or equals sign, and `name` without one.
     host_by_rank = {int(pair["rank"]): pair["host"] or pair["name"] for pair in pairs}
     is_rank_repeated = len(host_by_rank) < len(pairs)
@@ -137,45 +119,17 @@ def _parse_host_lines(error_prefix: str, text: str) -> list[int | str]:
     return [_parse_host(host_by_rank[rank]) for rank in range(len(pairs))]
 
 
-def _table_as_labelled_lines(error_prefix: str, lines: list[str]) -> list[str] | None:
-    """Return a line `RANK: HOST` for each row below the titles of a rank column and a host column,
-    and None if there are no such titles. Raises UsageError for a row that lacks either.
-    """
-    for index, header in enumerate(lines[:_MAX_HEADER_LINE]):
-        delimiter = next((mark for mark in ",;\t" if mark in header), None)  # None: blanks
-        # Titles that are not about ranks or hosts become "".
-        titles = [c.lower() if _is_header(c, below=[]) else "" for c in _split(header, delimiter)]
-        ranks = [i for i, title in enumerate(titles) if title.startswith("rank")]
-        hosts = [i for i, title in enumerate(titles) if title and "rank" not in title]
-        if ranks and hosts:
-            rank_column, host_column, rows = ranks[0], hosts[0], lines[index + 1 :]
-            break
-    else:
-        return None
-    labelled = []
-    for line in rows:
-        # A row without the header's delimiter is split at any separator, also at a colon.
-        is_delimited = delimiter is not None and delimiter in line
-        cells = _split(line, delimiter) if is_delimited else _cells(line.replace(":", " "))
-        cells = [_ZERO_DECIMALS.sub(r"\1", cell) for cell in cells]
-        labelled_line = (
-            f"{cells[rank_column]}: {cells[host_column]}"
-            if len(cells) > max(rank_column, host_column)
-            else ""  # the row is too short, and is rejected below
+def _as_line(error_prefix: str, row: Row) -> str:
+    """Return a row with a rank as `RANK: HOST`, and any other as it is. Raises UsageError."""
+    if row.rank is None:
+        return row.hosts.strip()
+    rank, host = (_ZERO_DECIMALS.sub(r"\1", cell.rstrip(":")) for cell in (row.rank, row.hosts))
+    if not _RANK_AND_HOST.fullmatch(f"{rank}: {host}"):
+        raise UsageError(
+            f"{error_prefix}, line {row.line_number}: expected a rank and its host, not "
+            f"{quoted(rank)} and {quoted(host)}"
         )
-        if _RANK_AND_HOST.fullmatch(labelled_line) is None:
-            raise UsageError(f"{error_prefix}: {quoted(line)}: expected a rank and its host")
-        labelled.append(labelled_line)
-    return labelled
-
-
-def _split(line: str, delimiter: str | None) -> list[str]:
-    return [cell.strip(" \"'") for cell in line.split(delimiter)]
-
-
-def _cells(line: str) -> list[str]:
-    """Split a line at blanks, commas, semicolons and quotes."""
-    return [cell for cell in re.split(r"[\s,;\"']+", line) if cell]
+    return f"{rank}: {host}"
 
 
 def _parse_host(cell: str) -> int | str:

@@ -21,7 +21,11 @@ FILES = {
     "range": "rel[1-2]:8\n",
     "one line": "rel1 rel2\n",
     "header": "hostname\nrel1\nrel2\n",
+    "title and header": "Our cluster\n\nHost name\nrel1\nrel2\n",
+    "title about hosts": "Host list\nslots\thost\tnote\n\trel1\t\n8\trel2\tnew\n",
     "sinfo": "PARTITION NODES STATE NODELIST\ngpu*      2     idle  rel[1,2]\n",
+    "sinfo with commas": "PARTITION,NODELIST\ngpu*,rel[1,2]\n",
+    "comma in a title": "host\tnote, if any\nrel1\tnew\nrel2\told, slow\n",
     "CSV": 'Hosts of team 7\n\nRack,"Host name",Slots\nr7,"rel1",8\n,,\nr7,rel2,8\n',
     "semicolons": "\ufeffhost;cores\r\nrel1;8\r\nrel2;8\r\nTotal;16\r\n",
     "underlined": "Node  Cores\n----  -----\nrel1  8\nrel2  8\n",
@@ -63,6 +67,8 @@ def test_only_the_slots_are_cut_off(tmp_path: Path, written: str, host: str) -> 
 
 def test_a_host_may_be_named_like_a_column(tmp_path: Path) -> None:
     assert hosts_in(tmp_path, "head\nnode\nspare\n") == ("head", "node", "spare")
+    assert hosts_in(tmp_path, "head\nname\nspare\n") == ("head", "name", "spare")
+    assert hosts_in(tmp_path, "node slots=8\nhead slots=8\n") == ("node", "head")
 
 
 @pytest.mark.parametrize(
@@ -70,6 +76,7 @@ def test_a_host_may_be_named_like_a_column(tmp_path: Path) -> None:
     [
         ("a\n\nb:8 $(c)\n", "line 3: .* is not a host name"),
         ("rack,host\nr1,a\nr2,\n", "line 3: column 2"),
+        pytest.param(f"host,note\na,{'x' * 200_000}\n", "field larger than", id="long cell"),
         ("hostname\n# none yet\n", "names no host"),
         ("a[1-600]\nb[1-600]\n", "more than 1000 hosts"),
     ],

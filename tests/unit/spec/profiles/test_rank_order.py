@@ -44,6 +44,11 @@ def cluster() -> Cluster:
         "Placement of job 17,\n,\nrank,host\n0,a\n1,a\n2,b\n3,b\n4,c\n5,c",
         ",rank,,host\n" + "".join(f",{n}.0,,n{n // 2}\n" for n in range(6)),
         "rank;host\n" + "".join(f"{n},00;{n // 2},00\n" for n in range(6)),
+        "rank,note,host\n" + "".join(f'{n},"a, b",n{n // 2}\n' for n in range(6)),
+        "Placement by host\nrank host\n0: a\n1: a\n2: b\n3: b\n4: c\n5: c",
+        "RANK:HOST\n0:a\n1:a\n2:b\n3:b\n4:c\n5:c",
+        "Rank  Node\n----  ----\n0 a\n1 a\n2 b\n3 b\n4 c\n5 c",
+        "Our job\nhostname\nn1\nn1\nn2\nn2\nn3\nn3",
         "host\nhost\nhost1\nhost1\nhost2\nhost2",
         "０ ０ １ １ ２ ２",
     ],
@@ -71,7 +76,10 @@ def test_all_file_formats_give_the_same_hosts(tmp_path: Path, cluster: Cluster, 
         ("0: a\n0: b", "expected a line for each rank from 0 to 1"),
         ("[" * 100_000, "too deeply nested"),
         ("[" + "9" * 5000 + "]", "it is not valid JSON: Exceeds the limit"),
-        ("rank,host\n0,\n1,", "'0,': expected a rank and its host"),
+        ("rank,host\n0,\n1,", "line 2: column 2, which has the hosts, is empty"),
+        ("\nrank,host\nn/a,a", "line 3: expected a rank and its host, not 'n/a' and 'a'"),
+        ("rank\n0\n1", "0: expected the number of each rank's host, or the name of each"),
+        ("host,slots\nn1,8\nn2,8", "line 2: expected a rank and its host"),
         ("# nothing\n", "it is empty"),
         ("a b c d e f g h i", "expected hosts from 0 to 7"),
     ],
@@ -83,7 +91,7 @@ def test_invalid_files_are_usage_errors(
     path.write_text(text)
     with pytest.raises(UsageError) as refused:
         read_rank_order(str(path), len(text.split()) if text.startswith("a b") else 2, cluster)
-    assert str(refused.value).startswith(f"--rank-order {path}: ")
+    assert str(refused.value).startswith((f"--rank-order {path}: ", f"--rank-order {path}, line"))
     assert message in str(refused.value)
 
 
