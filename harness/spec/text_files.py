@@ -39,9 +39,9 @@ def read_text(file: str | Traversable, error_prefix: str) -> str:
     if len(data) > MAX_FILE_BYTES:
         raise UsageError(f"{error_prefix}: it has more than {MAX_FILE_BYTES >> 20} MiB")
     try:
-        return to_utf8(data).decode()
+        return data.decode(json.detect_encoding(data))  # which works for any text
     except UnicodeDecodeError as error:
-        reason = f"byte {error.start} is 0x{data[error.start]:02x}"
+        reason = f"byte {error.start} is 0x{error.object[error.start]:02x}"
         raise UsageError(f"{error_prefix}: it is not UTF-8 text: {reason}") from None
 
 

@@ -246,7 +246,8 @@ def unpack_file(path: str | Path) -> Iterator[Content]:
 
 def _detect_encoding(first_bytes: bytes) -> str:
     """Return the encoding of a text by its first bytes. UTF-16, which PowerShell's `>` writes, has
-    a zero in nearly every second byte of a log.
+    a zero in nearly every second byte of a log. `json.detect_encoding`, which serves for other
+    files, would take a log that begins with a run of NULs for UTF-32.
     """
     even, odd = first_bytes[::2], first_bytes[1::2]
     # In ASCII text, the high byte of each UTF-16 character is zero, and the low one never is.

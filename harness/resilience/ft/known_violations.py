@@ -1,11 +1,9 @@
 """Recognizes a violation in another search, and gives a search its verdict."""
 
 import hashlib
-import json
 import os
 import re
 from collections.abc import Sequence
-from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
@@ -16,6 +14,7 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.resilience.ft.schema import FuzzResult, Violation
 from emucoll.harness.results.failures import failure_result
 from emucoll.harness.results.schema import RunError, RunFailed, RunWarning
+from emucoll.harness.spec.text_files import parse_json, read_text
 from emucoll.harness.spec.user_text import quoted
 
 _FRAME = re.compile(r'File "(.*)", line \d+, in (.*)(?:\n    (.*))?')
@@ -122,15 +121,14 @@ def _scope(result: FuzzResult) -> object:
 
 def _read_result(file: str) -> FuzzResult:
     expected = "expected the --json output of a search with --program or --script"
+    option = f"--compare {quoted(file)}"
+    content = parse_json(read_text(file, option), f"{option}: {expected}")
     try:
-        # This also reads the byte order marks and the UTF-16 of some shells.
-        earlier = msgspec.convert(json.loads(Path(file).read_bytes()), FuzzResult, str_keys=True)
-    except OSError as error:
-        raise UsageError(f"--compare {quoted(file)}: {error.strerror}") from None
-    except (ValueError, msgspec.ValidationError) as error:
-        raise UsageError(f"--compare {quoted(file)}: {expected} ({error})") from None
+        earlier = msgspec.convert(content, FuzzResult, str_keys=True)
+    except msgspec.ValidationError as error:
+        raise UsageError(f"{option}: {expected} ({error})") from None
     if earlier.search is None and earlier.script_search is None:
-        raise UsageError(f"--compare {quoted(file)}: {expected}, but this has searched nothing")
+        raise UsageError(f"{option}: {expected}, but this has searched nothing")
     return earlier
 
 
