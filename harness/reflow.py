@@ -6,17 +6,17 @@ with more structure, such as tables and paragraphs, is a `Reflowable`, which is 
 
 import os
 import re
-from collections.abc import Callable, Iterable
+import textwrap
+from collections.abc import Callable
 from typing import Protocol, Self
 
 DEFAULT_COLUMNS, MIN_COLUMNS = 80, 30
 """The width of a terminal that does not report one, and the least width that text is fitted to."""
 _INDENTATION = re.compile(r"(?:#(?= ))? *")
-_WORD = re.compile(r"( *)(\S+)")
 _VALUE = r"(?:'[^']*'|\"[^\"]*\"|\S)++"
 """A word of the shell, which may have spaces within quotes."""
 _PHRASE = re.compile(
-    rf"""(\ *)(
+    rf"""(?<!\S)(?:
         \S*emucoll\ [a-z]+(?:\ {_VALUE})?(?:\ --?[a-z]\S*(?:\ (?!-){_VALUE})?)+
         | emucoll\ (?:show|report)\ {_VALUE}
         | sysctl\ -w\ {_VALUE}
@@ -24,16 +24,15 @@ _PHRASE = re.compile(
         | not\ certain\S*
         | \d+\ ×\ \S+
         | \S*\d\ (?:[nµm]?s|min|h|[KMGT]iB)\b\S*
-        | \S+
     )""",
     re.VERBOSE,
 )
-"""A word, or words that should stay on one line: a command within a sentence, a number with its
-unit, or a verdict whose second half alone would say the opposite.
+"""Words that should stay on one line: a command within a sentence, a number with its unit, or a
+verdict whose second half alone would say the opposite.
 """
-_ARGUMENT = re.compile(rf"( *)(-{_VALUE} (?!-){_VALUE}|{_VALUE})")
-"""An option with its value, or another word of a command."""
-_SHELL_WORD = re.compile(rf"( *)({_VALUE})")
+_OPTION_WITH_VALUE = re.compile(r"(?<!\S)-\S+ (?!-)\S+")
+_GLUE = "\0"
+"""Stands for a space at which `textwrap` must not break."""
 _CONTINUED = " \\"
 
 
@@ -104,10 +103,21 @@ def indentation_of(line: str) -> str:
     return match[0] if match else ""
 
 
+def wrap(text: str, width: int, first_indent: str = "", next_indent: str = "") -> list[str]:
+    """Wrap at spaces only, so that paths and flags stay whole."""
+    return textwrap.wrap(
+        text,
+        width,
+        initial_indent=first_indent,
+        subsequent_indent=next_indent,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+
+
 def fit_words(text: str, width: int, first_indent: str = "", next_indent: str = "") -> list[str]:
     """Wrap `text` between words. Only a word that is longer than `width` makes a line too long."""
-    pieces = _split(text, _PHRASE, _WORD, width - len(next_indent))
-    return _fill(pieces, width, first_indent, next_indent)
+    return _wrap_phrases(text, _PHRASE, width, first_indent, next_indent)
 
 
 def fit_command(command: str, width: int, label: str = "") -> list[str]:
@@ -116,35 +126,27 @@ def fit_command(command: str, width: int, label: str = "") -> list[str]:
         return [label + command]
     indent = " " * (len(indentation_of(label)) + 2)
     width -= len(_CONTINUED)
-    pieces = _split(command, _ARGUMENT, _SHELL_WORD, width - len(indent))
+    words = re.sub(_VALUE, lambda word: word[0].replace(" ", _GLUE), command)
+    *lines, last = _wrap_phrases(words, _OPTION_WITH_VALUE, width, label, indent)
     # A backslash after a label that stands alone would be no part of the command.
-    label_lines = []
-    if len(label + pieces[0][1]) > width:
-        label_lines, label = fit_line(label.rstrip(), width), indent
-    *lines, last = _fill(pieces, width, label, indent)
+    label_lines = fit_line(lines.pop(0), width) if lines[:1] == [label.rstrip()] else []
     return [*label_lines, *(line + _CONTINUED for line in lines), last]
 
 
-def _split(
-    text: str, phrase: re.Pattern[str], word: re.Pattern[str], room: int
-) -> list[tuple[str, str]]:
-    """Return the phrases of `text`, each after its spaces. Those that exceed `room` are split."""
-    pieces: list[tuple[str, str]] = []
-    for gap, found in phrase.findall(text):
-        pieces += [(gap, found)] if len(found) <= room else word.findall(gap + found)
-    return pieces
-
-
-def _fill(
-    pieces: Iterable[tuple[str, str]], width: int, first_indent: str, next_indent: str
+def _wrap_phrases(
+    text: str, phrase: re.Pattern[str], width: int, first_indent: str, next_indent: str
 ) -> list[str]:
-    lines, line = [], first_indent
-    for gap, piece in pieces:
-        if len(line + gap + piece) <= width:
-            line += gap + piece
-            continue
-        if line != indentation_of(line):
-            lines.append(line.rstrip())
-        # A long word, such as a path, gives up the indentation.
-        line = next_indent + piece if len(next_indent + piece) <= width else piece
-    return [*lines, line.rstrip()]
+    """Wrap `text`, and keep each match of `phrase` on one line if a line has room for it."""
+
+    def glue(match: re.Match[str]) -> str:
+        return match[0].replace(" ", _GLUE) if len(next_indent + match[0]) <= width else match[0]
+
+    lines = []
+    for line in wrap(phrase.sub(glue, text), width, first_indent, next_indent):
+        if len(line) > width:  # one long word, such as a path, which gets a line of its own
+            label, _, word = line.rpartition(" ")
+            if label.strip("# "):
+                lines.append(label.rstrip())
+            line = next_indent + word if len(next_indent + word) <= width else word
+        lines.append(line.replace(_GLUE, " "))
+    return lines or [first_indent.rstrip()]

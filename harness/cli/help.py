@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 import click
 
+from emucoll.harness.reflow import wrap
+
 HELP_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 """Every command has these, since click keeps the help option of a command's first context."""
 _MAX_TERM_WIDTH = 22
@@ -164,7 +166,7 @@ def _description_blocks(text: str | None, width: int) -> list[str]:
     return [
         textwrap.indent(paragraph.text, "    ")
         if paragraph.is_example
-        else "\n".join(_wrap(paragraph.text, width, "  ", "  "))
+        else "\n".join(wrap(paragraph.text, width, "  ", "  "))
         for paragraph in split_paragraphs(text)
     ]
 
@@ -179,19 +181,8 @@ def _entry_blocks(sections: Mapping[str, list[Entry]], width: int) -> list[str]:
         lines = [f"{heading}:"]
         for term, text in entries:
             if len(term) > term_width:
-                lines += [f"  {term}", *_wrap(text, width, indent, indent)]
+                lines += [f"  {term}", *wrap(text, width, indent, indent)]
             else:
-                lines += _wrap(text, width, f"  {term}".ljust(len(indent)), indent)
+                lines += wrap(text, width, f"  {term}".ljust(len(indent)), indent)
         blocks.append("\n".join(lines))
     return blocks
-
-
-def _wrap(text: str, width: int, first_indent: str, next_indent: str) -> list[str]:
-    return textwrap.wrap(
-        text,
-        width,
-        initial_indent=first_indent,
-        subsequent_indent=next_indent,
-        break_long_words=False,
-        break_on_hyphens=False,
-    )

@@ -5,11 +5,10 @@ A pipe gets a layout that never changes, and a terminal gets one that fits its w
 is the terminal's number of columns, or None for a pipe.
 """
 
-import textwrap
 from collections.abc import Container, Sequence
 
 from emucoll.harness.formatting import one_line, printable
-from emucoll.harness.reflow import Reflowable, fit_command, fit_line, fit_words
+from emucoll.harness.reflow import Reflowable, fit_command, fit_line, fit_words, wrap
 from emucoll.harness.report.model import (
     Block,
     Chart,
@@ -170,17 +169,9 @@ def _paragraph_lines(text: str, width: int | None) -> list[str]:
 
 
 def _indented_lines(part: Indented, width: int | None) -> list[str]:
-    """Wrap at spaces only, so that paths and flags stay whole."""
     text = printable(part.text)
     if width is not None:
         return fit_words(text, width, part.first_indent, part.next_indent) if text.strip() else []
     if part.pipe_width is None:
         return [part.first_indent + text]
-    return textwrap.wrap(
-        text,
-        part.pipe_width,
-        initial_indent=part.first_indent,
-        subsequent_indent=part.next_indent,
-        break_long_words=False,
-        break_on_hyphens=False,
-    )
+    return wrap(text, part.pipe_width, part.first_indent, part.next_indent)
