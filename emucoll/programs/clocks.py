@@ -203,14 +203,9 @@ def _tzset(_process: EmulatedProcess) -> None:
 
 
 def _patch_datetime(patches: Patches) -> None:
-    """Let `datetime.now` and `utcnow` show virtual time.
-
-    The class is changed itself, although it is written in C. With another class in its place, dates
-    could not be pickled, and torchrun's rendezvous pickles them.
-    """
-    # `vars` returns a read-only proxy. Its only referent is the class's real dictionary.
-    (methods,) = gc.get_referents(vars(datetime.datetime))
-    real_now, real_utcnow = methods["now"], methods["utcnow"]
+    """Let `datetime.now`, `datetime.utcnow` and `date.today` show virtual time."""
+    real_now = vars(datetime.datetime)["now"]
+    real_utcnow = vars(datetime.datetime)["utcnow"]
 
     def now(cls: type[datetime.datetime], tz: datetime.tzinfo | None = None) -> Any:
         process = CURRENT.get()
@@ -223,10 +218,25 @@ def _patch_datetime(patches: Patches) -> None:
             return real_utcnow(cls)
         return now(cls, datetime.UTC).replace(tzinfo=None)
 
-    def install(**replacements: object) -> None:
-        methods.update(replacements)
-        # CPython caches the lookup of a type's attributes, and must be made to drop that cache.
-        ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime.datetime))
+    def today(cls: type[datetime.date]) -> Any:
+        return cls.fromtimestamp(time.time())
 
-    install(now=classmethod(now), utcnow=classmethod(utcnow))
-    patches.callback(install, now=real_now, utcnow=real_utcnow)
+    _replace_class_method(patches, datetime.datetime, now)
+    _replace_class_method(patches, datetime.datetime, utcnow)
+    _replace_class_method(patches, datetime.date, today)
+
+
+def _replace_class_method(patches: Patches, cls: type, function: Callable[..., Any]) -> None:
+    """Change a class itself, although it is written in C. With another class in its place, dates
+    could not be pickled, and torchrun's rendezvous pickles them.
+    """
+    # `vars` returns a read-only proxy. Its only referent is the class's real dictionary.
+    (methods,) = gc.get_referents(vars(cls))
+
+    def install(method: object) -> None:
+        methods[function.__name__] = method
+        # CPython caches the lookup of a type's attributes, and must be made to drop that cache.
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(cls))
+
+    patches.callback(install, methods[function.__name__])
+    install(classmethod(function))

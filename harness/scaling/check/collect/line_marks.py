@@ -103,7 +103,9 @@ def install(folder: str) -> None:
             marshal.dump(code, file)
         return code
 
-    def compile_with_marks(loader: Any, source: Any, path: Any, *more: Any, **options: Any) -> Any:
+    def compile_with_marks(
+        loader: Any, source: Any, path: Any, *more: Any, **options: Any
+    ) -> CodeType:
         if (flags := flags_of(path)) is not None:
             tree = source if isinstance(source, ast.AST) else ast.parse(source, path)
             source = _Marker(flags).visit(tree)

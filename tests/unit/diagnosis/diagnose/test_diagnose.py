@@ -5,6 +5,7 @@ import os
 import pickle
 import random
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -275,4 +276,6 @@ def test_a_pickle_that_would_run_something(tmp_path: Path) -> None:
 
 def test_a_pickle_that_asks_for_gigabytes(tmp_path: Path) -> None:
     (tmp_path / "trace_0").write_bytes(b"\x80\x02}r\x00\x00\x00\x08.")
-    assert "MemoryError" in diagnose_paths(tmp_path).read[0].why
+    # From 3.15 on, Python itself allocates nothing for a large index, and finds an empty dump.
+    reason = "MemoryError" if sys.version_info < (3, 15) else "has no version"
+    assert reason in diagnose_paths(tmp_path).read[0].why
