@@ -238,7 +238,7 @@ def test_code_that_swallows_the_stop_is_stopped_again(tmp_path: Path) -> None:
 from emucoll.errors import OverLimit
 from emucoll.guard import guarded
 
-def spin():  # Python 3.11 can miss a `try` that begins with the interrupted loop
+def spin():
     while True: abs(0)
 
 try:

@@ -30,6 +30,13 @@ PROFILE_TESTS = (
     "tests/unit/scaling/estimate/test_sampled_run.py",
     "tests/unit/scaling/profile/test_target.py",
 )
+USERS_CODE_TESTS = (
+    "tests/unit/sharing",
+    "tests/unit/programs/test_like_cpython.py",
+    "tests/unit/scaling/check/test_reach.py",
+    "tests/cli/test_own_state.py",
+    "tests/cli/test_check_order.py",
+)
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
 REQUIREMENTS = (*PROJECT["dependencies"], "hypothesis", "pytest", "pytest-timeout")
 """emucoll itself comes from the checkout, so that all checkouts can share an environment."""
@@ -47,9 +54,12 @@ def test_profiles_name_the_same_lines_under(version: str, tests: str, tmp_path: 
     assert_tests_pass(version, tests, "not full", tmp_path)
 
 
+@pytest.mark.parametrize("tests", USERS_CODE_TESTS)
 @pytest.mark.parametrize("version", PYTHONS)
-def test_ranks_share_the_same_results_under(version: str, tmp_path: Path) -> None:
-    assert_tests_pass(version, "tests/unit/sharing", "not full", tmp_path)
+def test_users_code_is_run_and_checked_alike_under(
+    version: str, tests: str, tmp_path: Path
+) -> None:
+    assert_tests_pass(version, tests, "not full", tmp_path)
 
 
 def assert_tests_pass(version: str, tests: str, markers: str, tmp_path: Path) -> None:
