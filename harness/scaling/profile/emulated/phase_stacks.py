@@ -4,7 +4,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from emucoll.harness.scaling.profile.emulated.real_code import find_real_code
-from emucoll.harness.scaling.profile.phases import GROUPS
+from emucoll.harness.scaling.profile.known_bottlenecks import gather_phase_names
+from emucoll.harness.scaling.profile.phases import GROUPS, SERVER_PHASE
 from emucoll.harness.scaling.profile.schema import StackTime
 from emucoll.harness.scaling.profile.simulate import Part
 from emucoll.harness.spec.resolved import Resolved
@@ -47,8 +48,12 @@ def phase_stacks(
 
 
 def _timer_and_phase(run: Resolved, part: Part) -> list[str]:
-    if part.entity == "rank":  # the name of a phase begins with that of NCCL's timer
-        return list(dict.fromkeys([part.phase.partition(".")[0], part.phase]))
+    """A phase has the name of its row in the table of findings."""
+    if part.entity == "rank":
+        timer = part.phase.partition(".")[0]  # the name of a phase begins with that of NCCL's timer
+        if merged := gather_phase_names(run.plan).get(part.phase):
+            return [timer, f"{merged}: {part.phase}"]
+        return list(dict.fromkeys([timer, part.phase]))
     # A server has no timers, so it goes under the one in which ranks wait for it.
     is_pytorchs = part.entity == "store" and run.plan.front is not None
-    return ["pytorch" if is_pytorchs else "bootstrap", f"the {part.entity}"]
+    return ["pytorch" if is_pytorchs else "bootstrap", f"{part.entity}: {SERVER_PHASE}"]

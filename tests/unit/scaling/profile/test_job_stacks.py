@@ -47,6 +47,15 @@ def test_the_widest_leaf_of_nccl_2_22_is_its_sleep_of_a_millisecond_for_each_ran
 
 
 @pytest.mark.ci
+def test_the_bars_with_the_name_of_a_finding_have_its_time() -> None:
+    result = simulated(plan="nccl-2.22.3")
+    assert {"AllGathers", "serve"} <= {finding.phase for finding in result.findings}
+    for finding in result.findings:
+        bars = (stack for stack in result.stacks_at_target if finding.phase in stack.frames[1])
+        assert sum(bar.seconds for bar in bars) == pytest.approx(finding.at_target, rel=0.01)
+
+
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "options",
     [
