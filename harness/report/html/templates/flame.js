@@ -103,7 +103,7 @@
     // `AllGathers` is not NCCL's timer `allgathers`, so letter case counts if any name has it.
     const exact = bars.filter((bar) => bar.name.includes(words));
     const inAnyCase = (bar) => bar.name.toLowerCase().includes(words.toLowerCase());
-    const matches = exact.length && words !== words.toLowerCase() ? exact : bars.filter(inAnyCase);
+    const matches = words === words.toLowerCase() || !exact.length ? bars.filter(inAnyCase) : exact;
     for (const bar of bars) bar.group.classList.remove("match");
     // A match within another match must not count twice.
     let [share, reached] = [0, 0];
