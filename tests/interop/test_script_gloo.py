@@ -53,8 +53,9 @@ def run_torchrun(folder: Path, nranks: int, layout: str) -> list[dict]:
 
 
 def largest_bytes(entry: dict) -> int:
-    shapes = (*entry["input_sizes"], *entry["output_sizes"])
-    return max((math.prod(s) * ITEM_BYTES[entry["input_dtypes"][0]] for s in shapes), default=0)
+    """Return the size of a call's input or output, which may have a tensor for each rank."""
+    items = max(sum(map(math.prod, entry[side])) for side in ("input_sizes", "output_sizes"))
+    return items and items * ITEM_BYTES[entry["input_dtypes"][0]]
 
 
 def assert_same_job(script: dict, traces: list[dict]) -> None:

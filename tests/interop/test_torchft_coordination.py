@@ -1,6 +1,7 @@
 """`emucoll ft torchft` with torchft's real programs, of both releases."""
 
 import asyncio
+import os
 import signal
 from typing import Any
 
@@ -102,13 +103,18 @@ def test_a_view_that_is_too_large_for_managers(emucoll: Commands) -> None:
     assert "1 of 1 size," in ended.error["what"]
 
 
+def count_pythons(pids: list[int]) -> int:
+    """A wrapper around another Python, such as pyenv's, briefly has shells of its own."""
+    return sum("python" in os.path.basename(os.path.realpath(f"/proc/{pid}/exe")) for pid in pids)
+
+
 def test_interrupted(emucoll: Commands) -> None:
     """Its servers and ranks end with it."""
     path = torchft(STABLE)
     sizes = ("--replicas", 3, "--ranks-per-replica", 50, "--rounds", 1000)
     with emucoll.start("ft", "torchft", path, *sizes, "--json") as running:
         # The command itself, a lighthouse, a manager, and three that ask them.
-        running.until(lambda: len(running.processes()) >= 6)
+        running.until(lambda: count_pythons(running.processes()) >= 6)
         running.process.send_signal(signal.SIGINT)
         ended = running.end(within_s=10.0)
     assert ended.exit_code == 130

@@ -81,7 +81,7 @@ class Helper:
         `has_own_seed`, Python chooses its hash seed. `command` replaces `python -m module`.
         Raises HarnessError.
         """
-        self._module, self._cleans_up = module, cleans_up
+        self._module, self._cleans_up, self._is_foreign = module, cleans_up, bool(command)
         seed = {} if has_own_seed else SAME_SEED
         words = (*(command or (sys.executable, "-P", "-m", module)), *arguments)
         self._buffer = b""
@@ -134,6 +134,8 @@ class Helper:
 
     def _kill_and_close(self) -> None:
         """Kill the process if it still runs, and close its pipes."""
+        if self._is_foreign and self.is_alive():  # a wrapper, such as pyenv's, has children
+            os.killpg(self.pid, signal.SIGKILL)
         self._process.kill()
         self._process.wait()
         self.close_stdin()

@@ -4,8 +4,11 @@ import os
 import signal
 import sys
 import threading
+import time
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from emucoll.errors import HarnessError
@@ -120,3 +123,15 @@ def test_a_signal_that_another_thread_gets_is_deferred_too() -> None:
     finally:
         signal.signal(signal.SIGINT, before)
     assert steps == ["the end of the block", "the handler"]
+
+
+def test_the_children_of_a_wrapper_end_with_it() -> None:
+    wrapper = ("sh", "-c", "sleep 600 & echo $!; wait")
+    with suppress(KeyboardInterrupt), Helper("wrapped", command=wrapper) as helper:
+        child = psutil.Process(helper.receive(60))
+        raise KeyboardInterrupt
+    # An orphan stays a zombie if the first process of a container does not wait for it.
+    with suppress(psutil.NoSuchProcess):
+        deadline = time.monotonic() + 30
+        while child.status() != psutil.STATUS_ZOMBIE:
+            assert time.monotonic() < deadline
