@@ -77,6 +77,8 @@ class Outcome:
     """The keys of emucoll's own store that clients wait for, each with the number of these clients.
     Asked for when a run hangs.
     """
+    calculated_until_s: float = 0.0
+    """The virtual time at which the steps end that were calculated for all ranks at once."""
     recovery: Recovery | None = None
     """What crashes and pauses have done to a program."""
     files: FilesOfRun = field(default_factory=FilesOfRun)

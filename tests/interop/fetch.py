@@ -238,17 +238,11 @@ MODELLING = ("numpy~=1.18", "scipy", "matplotlib~=3.6", "marshmallow~=3.7", "pac
 def fetch_extrap() -> Path:
     """The interpreter of a virtual environment that has Extra-P of this version; about 300 MB.
 
-    It needs a numpy older than ours, so it has one of its own, in the cache. Made once. Raises
-    FetchError.
+    It needs a numpy that has no build for our Python. Made once, in the cache. Raises FetchError.
     """
-    folder = cache_folder() / "extrap" / f"{EXTRAP}-{sys.version_info[0]}.{sys.version_info[1]}"
-    python, made = folder / "bin" / "python", folder / "made"
-    with _lock(folder):
-        if not made.is_file():  # an environment cannot be moved: this says that it is whole
-            _run(sys.executable, "-m", "venv", "--clear", folder)
-            _run(python, *_INSTALL, "--no-deps", f"extrap=={EXTRAP}")
-            _run(python, *_INSTALL, *MODELLING)
-            made.touch()
+    python = fetch_python("3.12", MODELLING)
+    with _lock(python.parents[1]):
+        _run(python, *_INSTALL, "--no-deps", f"extrap=={EXTRAP}")
     return python
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from emucoll.errors import ErrorCode
-from emucoll.harness.formatting import as_sentence, join_words
+from emucoll.harness.formatting import as_sentence, format_duration, join_words
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.report.stacks import describe_cycle
 from emucoll.harness.results.schema import RunError
@@ -116,6 +116,8 @@ def explain_hang(spec: Spec, outcome: Outcome) -> RunError:
     where in the code the ranks are.
     """
     hang = Hang(spec, outcome)
+    if outcome.calculated_until_s > hang.ended_s and not hang.faults:
+        return _explain_as_slow(hang)
     error = explain_by_waits(hang)
     if not outcome.stacks:
         return error
@@ -124,6 +126,18 @@ def explain_hang(spec: Spec, outcome: Outcome) -> RunError:
     if is_in_users_code and _do_stacks_explain_better(hang, stacks, error):
         error = replace(_explain_by_stacks(hang, stacks), waiting=error.waiting)
     return replace(error, stacks=stacks)
+
+
+def _explain_as_slow(hang: Hang) -> RunError:
+    """Return the error of a run whose ranks only sleep until their calculated steps are over."""
+    needed = format_duration(hang.outcome.calculated_until_s)
+    return RunError(
+        code=ErrorCode.DEADLINE,
+        what=hang.headline,
+        evidence=f"The run needs at least {needed} (simulated).",
+        cause="The run is only slow: no rank is stuck.",
+        next="Raise --deadline.",
+    )
 
 
 def _do_stacks_explain_better(hang: Hang, stacks: Stacks, error: RunError) -> bool:

@@ -391,6 +391,8 @@ class VectorizedInitialization(Initialization):
         cluster, path = self._cluster, self._cluster.world.path
         networks = [cluster.networks[member] for member in members] or cluster.networks
         ends_s, cpu_s = self._compute_rounds(gather, parked.starts, members)
+        if not members:
+            cluster.outcome.calculated_until_s = float(ends_s.max())
         # If the critical path is recorded, every rank's path continues from that of the last rank.
         last, last_path = networks[int(parked.starts.argmax())], None
         if path is not None:
@@ -494,6 +496,7 @@ class VectorizedInitialization(Initialization):
             return None
         if cluster.world.path is not None:
             self._record_critical_path(cluster.world.path, last_rank(times))
+        cluster.outcome.calculated_until_s = float(times.max())
         return times
 
     def _record_critical_path(self, path: Path, rank: int) -> None:
