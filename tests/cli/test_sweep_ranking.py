@@ -296,7 +296,7 @@ def test_own_algorithms_get_the_times_of_full_simulations(
     assert counts["formation.connections"] == 2 * 600  # to the store and to the next rank
     assert in_process("report", tmp_path / "out" / "sweep").exit_code == 0
     words = " ".join(read(tmp_path / "out" / "sweep").words)
-    assert "to form the ring" in words and "leave out what your code computes" in words
+    assert "to form the ring" in words and "leave out what your code computes" not in words
     command = "emucoll project --formation own:Mine -np 16 --draws 0 --no-advice"
     warnings = run_command(command, emucoll, tmp_path)["warnings"]
     assert "validation-borrowed" in {warning["code"] for warning in warnings}
@@ -343,7 +343,7 @@ def test_what_fails_or_does_not_finish_at_the_target_keeps_nothing_else_from_bei
     assert "deadlock" in standings["tcpstore own:hangs"]["failure"]
     for name in ("tcpstore own:computes", "own:Computes own:star"):
         line = OWN.splitlines().index("    while nranks >= 64: pass") + 1
-        assert f"Look at own.py:{line}." in standings[name]["unfinished"]
+        assert f"It had reached own.py:{line}." in standings[name]["unfinished"]
         assert not (standings[name]["failure"] or standings[name]["is_best"])
 
 

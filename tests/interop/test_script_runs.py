@@ -88,13 +88,14 @@ def test_a_stopped_rank_leaves_no_folder_of_its_data_loader(tmp_path: Path) -> N
     body = """
         from multiprocessing.util import get_temp_dir
         from torch.utils.data import DataLoader
-        batches = iter(DataLoader([0], num_workers=1, collate_fn=lambda _: get_temp_dir()))
+        workers = {"num_workers": 1, "multiprocessing_context": "fork"}
+        batches = iter(DataLoader([0], **workers, collate_fn=lambda _: get_temp_dir()))
         os.symlink(next(batches), f"of-worker-{rank}")
         os.symlink(get_temp_dir(), f"of-rank-{rank}")
         raise SystemExit(1)
     """
     scripts = Scripts(tmp_path)
-    assert scripts.run(body, "--until", 9, "--real-ranks", 1, np=16).document["error"] is None
+    assert scripts.run(body, "--until", 10, "--real-ranks", 1, np=16).document["error"] is None
     assert [link.exists() for link in scripts.kept.glob("of-*")] == [False] * 4
 
 

@@ -38,6 +38,7 @@ from emucoll.harness.spec.profiles.jitter import Jitter
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.loading import is_path
 from emucoll.net.base import Address, Channel
+from emucoll.net.counters import Counters
 from emucoll.net.kernel_limits import STORE_BACKLOG
 from emucoll.net.waits import DirectTask
 from emucoll.plans.steps import Lookup
@@ -138,6 +139,8 @@ class SimulatedCluster:
         """The number of ranks that have formed the ring."""
         self.computing_until_s: dict[int, float] = {}
         """When each rank of a formation is done with what it has computed, if that is charged."""
+        self.formation_counters = Counters()
+        """What the ranks of a user's formation have done, each until it had formed."""
         self.formed_at_s = array("d", [0.0]) * spec.nranks
         """When each rank that runs has formed it."""
         self._ring_check = VirtualRingCheck(spec.nranks)

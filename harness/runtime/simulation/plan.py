@@ -283,6 +283,8 @@ class VectorizedInitialization(Initialization):
             until_s := self._cluster.computing_until_s.get(rank.slot, 0.0)
         ) > self._cluster.loop.now:
             await sleep_until(self._cluster.loop, until_s)
+        if self._cluster.resolved.has_users_formation:
+            self._cluster.formation_counters.add(self._cluster.networks[rank.slot].counters)
         self._cluster.formed_at_s[rank.slot] = self._cluster.loop.time()
         self._cluster.note_formed()  # the rank goes on at once, as in NCCL
         if self.plan.has_lookup:

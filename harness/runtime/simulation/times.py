@@ -102,18 +102,20 @@ def read_times(
         extrapolated_from=earlier.extrapolated_from,
         unfinished=earlier.unfinished,
         shared=earlier.shared,
-        counts={**earlier.counts, **count_work(resolved, result.work.ranks)},
+        counts={**earlier.counts, **count_work(simulator, result.work.ranks)},
     )
 
 
-def count_work(resolved: Resolved, work: Work | None) -> dict[str, int]:
+def count_work(simulator: VirtualRun, work: Work | None) -> dict[str, int]:
     """Return `Times.counts` for a finished job, whose ranks have done `work` in all."""
-    counts = _count_allgathers(resolved)
+    resolved, formed = simulator.resolved, simulator.formation_counters
     # Without an AllGather, the ranks' work is all that of their formation or program.
-    if counts or work is None or not work.connections:
+    if counts := _count_allgathers(resolved):
+        work = Work(messages=formed.messages, bytes=formed.bytes_sent, connections=formed.connects)
+    if work is None or not work.connections:
         return counts
     part = "formation" if resolved.workload.forms_ring else "program"
-    return {f"{part}.{name}": getattr(work, name) or 0 for name in COUNTS}
+    return counts | {f"{part}.{name}": getattr(work, name) or 0 for name in COUNTS}
 
 
 def _count_allgathers(resolved: Resolved) -> dict[str, int]:

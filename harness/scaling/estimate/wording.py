@@ -189,7 +189,10 @@ def explain_unfinished(estimate: Estimate) -> str | None:
         if run is not ladder.at_target:
             sentences.append(describe_unfinished(describe_run(run, not ladder.is_surprise(run))))
     if not estimate.total.is_supported and (impacts := estimate.breakdown.impacts):
-        worst = max(impacts, key=lambda impact: (not impact.time.is_supported, impact.time.value))
+        worst = max(
+            impacts,
+            key=lambda each: (each.has_stopped_run, not each.time.is_supported, each.time.value),
+        )
         sentences.append(
             f"The runs of up to {ladder.finished()[-1].n:,} ranks do not show how the time at "
             f"{location_of(worst.cause.site.line)} grows."

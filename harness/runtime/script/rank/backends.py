@@ -174,6 +174,13 @@ def _split(parent: Any, ranks: Sequence[int], *, group_name: str, **keywords: An
     return group
 
 
+def _register_as(group: Any, backend_type: Any) -> None:
+    """Give the backend of a group's CPU tensors another type, and make that the default."""
+    cpu = torch.device("cpu")
+    group._register_backend(cpu, backend_type, group._get_backend(cpu))
+    group._set_default_backend(backend_type)
+
+
 def _hide_gloo_from_ddp_logger() -> None:
     """DDP's logger casts the backend of a gloo group to the real class, and would crash."""
     log = dist.Logger.set_construction_data_and_log
@@ -181,12 +188,12 @@ def _hide_gloo_from_ddp_logger() -> None:
     def log_as_custom(*arguments: Any, **keywords: Any) -> None:
         groups = [group for group in c10d._world.pg_names if group.name() == "gloo"]
         for group in groups:
-            group._set_default_backend(dist.ProcessGroup.CUSTOM)
+            _register_as(group, dist.ProcessGroup.CUSTOM)
         try:
             log(*arguments, **keywords)
         finally:
             for group in groups:
-                group._set_default_backend(dist.ProcessGroup.GLOO)
+                _register_as(group, dist.ProcessGroup.GLOO)
 
     dist.Logger.set_construction_data_and_log = log_as_custom
 

@@ -310,7 +310,7 @@ class SampledSimulation:
             self.end(
                 "finished",
                 sends=[call for gather in gathers for call in count_sends(gather, n)],
-                counts=count_work(self._run.resolved, work) if is_steady else {},
+                counts=count_work(self._run, work) if is_steady else {},
                 allgather_s=time_allgather(self._run),
                 allgather_at_once_s=self._time_allgather_at_once(),
                 store_content=describe_store(self._run),
