@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.command import Commands
+from tests.cli.command import CHECKOUT, Commands
 from tests.planted import own_state
 
 pytestmark = pytest.mark.ci
@@ -294,7 +294,7 @@ def test_a_library_that_refuses_a_second_import_is_no_failure(
     )
     (tmp_path / "mine.py").write_text(f"import registry\nregistry.register('mine')\n{PROGRAM}")
     flags = "-np", 2, "--world", "virtual", "--program", "mine:main", "--json"
-    ended = emucoll("run", *flags, cwd=tmp_path, env={"PYTHONPATH": str(library)})
+    ended = emucoll("run", *flags, cwd=tmp_path, env={"PYTHONPATH": f"{library}:{CHECKOUT}"})
     assert ended.exit_code == 4 and "a second time" in ended.error["what"]
 
 

@@ -12,6 +12,7 @@ import json
 import multiprocessing
 import os
 import sys
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -36,7 +37,8 @@ UNUSED = (
 
 
 def load(path: str) -> ModuleType:
-    sys.modules.update({name: mock.MagicMock(device_type="cpu") for name in UNUSED})
+    for name in UNUSED:  # PyTorch looks for `spmd_types` by its spec
+        sys.modules[name] = mock.MagicMock(device_type="cpu", __spec__=ModuleSpec(name, None))
     package = "megatron.core" if path.endswith("parallel_state.py") else "torchtitan.distributed"
     spec = importlib.util.spec_from_file_location(f"{package}.{Path(path).stem}", path)
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)

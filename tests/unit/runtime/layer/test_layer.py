@@ -79,6 +79,22 @@ def test_the_standard_library_keeps_no_original_function(workload: str, job: Pat
     assert subprocess.check_output(command, text=True).splitlines() == []
 
 
+@pytest.mark.parametrize("either_way", ["unconfined"], indirect=True)
+def test_a_renamed_file_is_copied_if_native_code_could_overwrite_it() -> None:
+    make("model.pt")
+    os.truncate("model.pt", 2 * MAX_COPIED_BYTES)
+    run("""
+        os.rename("model.pt", "old.pt")
+        write("old.pt", "mine", "r+")
+        assert open("old.pt").read(4) == "mine"
+    """)
+    with open("model.pt") as real:
+        assert real.read(4) == "real"
+
+
+@pytest.mark.parametrize(
+    "either_way", ["landlocked", pytest.param("confined", marks=pytest.mark.ci)], indirect=True
+)
 def test_no_large_file_is_copied(job: Path) -> None:
     make("train.log", "ck/model.pt", "ck/optimizer.pt")
     for name in ("train.log", "ck/model.pt", "ck/optimizer.pt"):
