@@ -29,7 +29,7 @@ def _project(scripts: Scripts, body: str, *options: object) -> tuple[int, dict[s
 @pytest.mark.full
 def test_device_mesh_takes_as_long_as_its_grid(tmp_path: Path) -> None:
     _, result = _project(Scripts(tmp_path), MESH, "-np", 256, "--draws", 0, "--", 8)
-    options = {"plan": "pytorch-2.13", "groups": "tp=8,dp=32"}
+    options = {"plan": "pytorch-2.16", "groups": "tp=8,dp=32", "group_init": "split_group"}
     (grid,) = api.project(256, FREE_CALLS, draws=0, advice=False, **options).plans
     (plan,) = result["plans"]
     outer_s = {phase["name"]: phase["seconds"] for phase in plan["phases"] if not phase["within"]}

@@ -53,7 +53,10 @@ BROKEN = {
         f"{START}dist.TCPStore('localhost', 4000, None, rank == 0, wait_for_workers=False)",
         "serves a store",
     ),
-    "one name for two groups": (f"{START}dist.barrier(dist.new_group({OWN_HOST}))", "same name"),
+    "one name for two groups": (  # since PyTorch 2.16, a group of NCCL would be a split
+        f"{START}dist.barrier(dist.new_group({OWN_HOST}, backend='gloo'))",
+        "same name",
+    ),
     "split without all ranks": (f"{BOUND}rank < 2 and dist.new_group([0, 1])", "more often"),
     "large sends": (f"{START}dist.send({ON_GPU}, rank ^ 1)", "wait for each other"),
     "ring of receives": (f"{START}dist.recv({ON_GPU}, (rank - 1) % n)", "wait for each other"),

@@ -11,7 +11,7 @@ from emucoll.harness.runtime.layer.places import DIRECT_VARIABLE, nearest_folder
 from emucoll.harness.runtime.layer.view import Confinement
 
 OVERLAY_ADVICE = f"To let your code change a folder directly, name it in {DIRECT_VARIABLE}."
-_FULL = f"It writes into the state directory, whose disk is full. {STATE_VARIABLE} moves that."
+FULL = f"It writes into the state directory, whose disk is full. {STATE_VARIABLE} moves that."
 _READ_ONLY, _FOREIGN = os.strerror(errno.EROFS), os.strerror(errno.EOVERFLOW)
 _DENIED = os.strerror(errno.EACCES)
 """This is how Landlock refuses a write."""
@@ -24,8 +24,8 @@ _LIMITS = {
     os.strerror(errno.EBUSY): "Its own top folder cannot be renamed or removed.",
     os.strerror(errno.ELOOP): "It lacks what an automounter has added since, so run this again.",
     "hardlink different from source": "git cannot link files in it, so clone with --no-hardlinks.",
-    os.strerror(errno.ENOSPC): _FULL,
-    os.strerror(errno.EDQUOT): _FULL,
+    os.strerror(errno.ENOSPC): FULL,
+    os.strerror(errno.EDQUOT): FULL,
     "emucoll does not copy": "It takes no copy of a large file.",
 }
 _ERROR_BY_SPELLING = {
@@ -93,5 +93,5 @@ def find_full_disk(layer_folder: str) -> str | None:
     with suppress(OSError):
         disk = os.statvfs(layer_folder)
         if disk.f_blocks and disk.f_bavail * disk.f_frsize < _FULL_BYTES:
-            return f"Your code's changes to files did not fit into their private layer. {_FULL}"
+            return f"Your code's changes to files did not fit into their private layer. {FULL}"
     return None

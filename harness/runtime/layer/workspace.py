@@ -6,6 +6,7 @@ All of this is in the state folder, where no real job searches for a checkpoint:
     files/NAME-HASH/kept-apart  the changes of the runs in the working folder NAME
 """
 
+import errno
 import fcntl
 import hashlib
 import os
@@ -18,7 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 
-from emucoll.errors import UsageError
+from emucoll.errors import Undecided, UsageError
 from emucoll.harness.formatting import join_words
 from emucoll.harness.results.files import (
     FILES_CHANGED,
@@ -36,7 +37,7 @@ from emucoll.harness.runtime.layer.copying import remove_tree
 from emucoll.harness.runtime.layer.coverage import plan_confinement, without_system_paths
 from emucoll.harness.runtime.layer.kept import keep_changes, set_aside_if_outdated
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.layer.limits import explain_read_only, find_full_disk
+from emucoll.harness.runtime.layer.limits import FULL, explain_read_only, find_full_disk
 from emucoll.harness.runtime.layer.mounts import is_within_any
 from emucoll.harness.runtime.layer.names import shorten
 from emucoll.harness.runtime.layer.places import direct_folders
@@ -269,10 +270,14 @@ def _describe_changes(layer: Layer) -> FileChanges:
 
 @contextmanager
 def explaining_errors(folder: str) -> Iterator[None]:
-    """Turn an OSError about the layers in this folder into a UsageError."""
+    """Turn an OSError about the layers in this folder into a UsageError, or into Undecided if the
+    disk is full, which the code of another run may have done.
+    """
     try:
         yield
     except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise Undecided(f"emucoll has no room for a private layer of files. {FULL}") from None
         raise UsageError(
             f"cannot use the private layer of files in {folder}: {error.strerror}. Nothing may "
             f"remove it during a run. To move it, set {STATE_VARIABLE}."

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from statistics import median
 
 from emucoll.formation.lookup import LARGE_SHARE_OF_LOOKUP, PROVIDE_ADDRESSES
-from emucoll.harness.formatting import format_bytes, format_duration, join_words, pluralize
+from emucoll.harness.formatting import format_bytes, format_duration, pluralize
 from emucoll.harness.report.common import describe_environment, describe_saving
 from emucoll.harness.report.model import Block, Missing, Report, Section, Statement, labelled
 from emucoll.harness.report.terminal import text_lines
@@ -189,13 +189,6 @@ class RunReporter:
             text = f"A rank spent {time}, or {share} of its time, between the program's calls."
         elif any(part.within == phase.name for part in result.phases):
             text += " That does not include the phases within it."
-        longer = [
-            f"{other.name} ({format_duration(other.mean_s)})"
-            for other in result.phases
-            if other.name in _WAITS_FOR_EMUCOLL and other.mean_s and other.mean_s > phase.mean_s
-        ]
-        if longer:
-            text += f" That leaves out {join_words(longer)}, which only emucoll has."
         return [Statement("longest", text)]
 
     def notes(self) -> Iterator[str]:
@@ -252,7 +245,7 @@ class RunReporter:
             return Missing.after_failure("time", why, command)
         blocks = [self.time_table(), self._formation_rate(), repeats_table(self.repeated_times())]
         for phase in self.result.phases:
-            if phase.name in EMUCOLL_ONLY_PHASES:
+            if phase.name in _WAITS_FOR_EMUCOLL:
                 blocks.append(f"Only emucoll has {phase.name}, so it never counts as the longest.")
         return Section("time", "Time by phase", blocks)
 

@@ -291,7 +291,7 @@ def test_emucolls_own_barrier_is_no_verdict(tmp_path: Path) -> None:
     write_report(str(run_in(tmp_path, told, recorded=False)))
     text = " ".join(read(tmp_path).words)
     assert "longest phase was bootstrap.ring, with 3 s or 33% of a rank's time" in text
-    assert "That leaves out bootstrap.barrier (6 s), which only emucoll has" in text
+    assert "Only emucoll has bootstrap.barrier, so it never counts as the longest." in text
 
 
 @pytest.mark.parametrize(
