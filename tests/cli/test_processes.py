@@ -35,7 +35,8 @@ def test_workers_load_no_report_library_and_have_their_own_seeds(
 ) -> None:
     (tmp_path / "sees.py").write_text(LOOKS)
     words = (*command, "-np", 4, "--formation", "sees:Looks", "--workers", 2, "--json")
-    with emucoll.start(*words, cwd=tmp_path, env={"MINE": "is here"}) as running:
+    variables = {"MINE": "is here", "EMUCOLL_DIRECT": str(tmp_path)}
+    with emucoll.start(*words, cwd=tmp_path, env=variables) as running:
         assert running.end().document["ok"]
     lines = [
         line for rank in (0, 3) for line in (tmp_path / f"rank-{rank}").read_text().splitlines()

@@ -170,7 +170,8 @@ def test_a_host_is_cut_off_at_the_end(emucoll: Commands, lab: Lab, tmp_path: Pat
         "    atexit.register(os.system, 'ip link set eth0 down; touch cut')\n"
     )
     command = (*SMALL, "--formation", "last:TcpStoreRing", *lab.flags)
-    with emucoll.start(*command, prefix=lab.enter(HEAD), cwd=tmp_path) as running:
+    direct = {"EMUCOLL_DIRECT": str(tmp_path)}
+    with emucoll.start(*command, prefix=lab.enter(HEAD), cwd=tmp_path, env=direct) as running:
         running.until((tmp_path / "cut").exists)
         assert_ends(running, lab, 3, "host n2 was lost while the run was shutting down")
 

@@ -296,7 +296,8 @@ def _install(folder: str) -> None:
 
     # Log the modules that were imported before this hook, for example by a .pth file.
     for name, module in list(sys.modules.items()):
-        if (file := _module_file(getattr(module, "__spec__", None))) is not None:
+        file = _module_file(getattr(module, "__spec__", None))
+        if file is not None and name != __name__:  # TMPDIR may put this file into the working tree
             log("loaded", name, file)
     # If a launcher started this process on a host, log that: the check verifies that every host had
     # the hook.
