@@ -141,7 +141,7 @@ def test_plugin_runs_scripts(tmp_path: Path) -> None:
     assert "train.py:5" in ended.stdout
 
 
-SAVE = f"""{PREAMBLE}
+SAVE = f"""{PREAMBLE}torch.jit.script = lambda function: function  # PyTorch 2.16 has removed it
 from megatron.core.dist_checkpointing.validation import _validate_common_state_dict
 _validate_common_state_dict({{"args": {{f"option_{{i}}": f"value_{{i}}" for i in range(600)}}}})
 """

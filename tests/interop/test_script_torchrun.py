@@ -115,6 +115,7 @@ def test_the_outcome_is_that_of_torchrun(name: str, is_broken: bool, tmp_path: P
 
 
 def test_gloo_divides_the_bytes_of_an_all_to_all(tmp_path: Path) -> None:
+    """It does so up to PyTorch 2.15, and refuses the call since."""
     body = """
         sent = torch.arange(12, dtype=torch.uint8) + 100 * rank
         dist.all_to_all_single(got := ones(3).int(), sent.view(torch.int32))
@@ -127,5 +128,9 @@ def test_gloo_divides_the_bytes_of_an_all_to_all(tmp_path: Path) -> None:
     scripts = Scripts(tmp_path)
     script = scripts.write(body, preamble=f"import unittest\n{IMPORTS}{START}")
     real = run_under_torchrun(scripts.folder, script, nranks=2)
-    assert real.returncode == 0, real.stderr
-    assert scripts.command("run", "-np", 2, "--script", script).document["error"] is None
+    error = scripts.command("run", "-np", 2, "--script", script).document["error"]
+    refusal = "dim 0 does not divide equally"
+    if real.returncode == 0:
+        assert error is None
+    else:
+        assert refusal in real.stderr and refusal in error["what"]

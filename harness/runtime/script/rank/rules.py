@@ -183,7 +183,11 @@ def _check_gloo_shapes(op: str, whole: Tensors, part: Any, size: int) -> None:
 
 
 def as_gloo_divides(collective: Collective, size: int) -> Collective:
-    """Without splits, gloo divides the bytes of an all-to-all, even if that cuts numbers apart."""
+    """Without splits, gloo divides the bytes of an all-to-all, even if that cuts numbers apart.
+    Since PyTorch 2.16, it refuses such a call as NCCL does.
+    """
+    if torch.__version__ >= "2.16":
+        return collective
     if collective.op != "all_to_all" or collective.splits or collective.output_splits:
         return collective
     inputs, outputs = collective.parts[0]

@@ -124,7 +124,8 @@ class ImportAudit:
         """Return whether the checkout has a link to this ignored file. See `borrowed_files`."""
         rules = self.rules
         counterpart = rules.top + file.removeprefix(rules.working_tree)
-        return is_inside(file, rules.ignored) and os.path.realpath(counterpart) == file
+        is_users = is_inside(file, rules.ignored) and not is_inside(file, rules.shared)
+        return is_users and os.path.realpath(counterpart) == file
 
     def record_script(self, file: str) -> None:
         """Record the real path of a script that has run. Raises UsageError if it is the working

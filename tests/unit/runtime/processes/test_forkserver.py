@@ -68,6 +68,7 @@ def test_each_run_inherits_the_controllers_current_state(tmp_path: Path) -> None
         (tmp_path / name).mkdir()
         (tmp_path / name / f"notes_{name}.py").write_text(FOLDER)
     code = f"""
+os.environ["EMUCOLL_DIRECT"] = {str(tmp_path)!r}
 for name, core in (("a", {cores[0]}), ("b", {cores[1]})):
     os.chdir({str(tmp_path)!r} + "/" + name)
     os.environ["NOW"] = name
