@@ -28,7 +28,7 @@ from emucoll.faulttolerance.views import POLICIES, Policy
 from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation, provides_addresses
 from emucoll.guard import guarded
-from emucoll.imports.copies import UsersModules
+from emucoll.imports.copies import UsersModules, present_turn
 from emucoll.own_algorithms import Finder, OwnFormation, register_formation, with_own_copy
 from emucoll.parameters import Parameters, bind, split_name
 from emucoll.plans import PLANS
@@ -445,9 +445,16 @@ def _try_copy(kind: str, path: str, modules: UsersModules) -> None:
     """Raise Undecided if a library refuses a second import, as a registry of names does. No real
     process makes one. Every other failure is left to the ranks.
     """
+    if (turn := present_turn()) is not None and turn.modules.root == modules.root:
+        raise UsageError(
+            f"{kind} {path}: each rank imports {modules.root}, and would then start its runs "
+            'again. Put the calls of emucoll under `if __name__ == "__main__":`'
+        )
     with redirect_stdout(StringIO()), guarded():
         try:
             modules.try_copy()
+        except UsageError:  # the module has called emucoll
+            raise
         except (Exception, SystemExit) as error:
             raised_in = traceback.extract_tb(error.__traceback__)[-1].filename
             if is_own_file(raised_in) or isinstance(error, OSError | MemoryError):

@@ -146,10 +146,12 @@ class CallPath(Path):
         """Record that a server handles the request that has arrived on a connection."""
         server = end.network.number
         cause, last = self._requests.pop(end, None), self._last[server]
-        if cause is None or last is None or cause.until <= last.until:
+        if cause is None or last is None:
             return
-        if is_behind_poll:
-            self._last[server] = cause
+        if is_behind_poll:  # what it has waited in the queue counts for the polls
+            self._last[server] = extended(cause, server, last.phase, ((last.until, "cpu"),))
+            return
+        if cause.until <= last.until:
             return
         # The server's chain ends where it has become busy.
         while (before := cause.before) is not None and before.until >= last.until:

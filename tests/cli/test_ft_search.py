@@ -121,13 +121,11 @@ def test_a_program_that_cannot_be_searched_is_no_violation(
 
 
 @pytest.mark.full
-def test_a_global_that_a_restart_should_reset_is_named(emucoll: Commands, tmp_path) -> None:
-    source = "SEEN = set()\ndef main(store, rank, world_size):\n    SEEN.add(rank)\n"
+def test_a_restart_resets_the_globals_of_its_rank(emucoll: Commands, tmp_path) -> None:
+    source = "SEEN = []\ndef main(store, rank, n):\n    assert not SEEN\n    SEEN.append(rank)\n"
+    source += "    store.set(str(rank), 'here')\n"
     (tmp_path / "stateful.py").write_text(source)
     options = ("ft", "fuzz", "--program", "stateful:main", "-np", 2, "--seeds", 0, "--json")
-    ended = emucoll(*options, cwd=tmp_path)
-    assert ended.exit_code == 2 and "the global SEEN" in ended.error["what"]
-    (tmp_path / "stateful.py").write_text(f"import os\nos.environ['RANK']\n{source}")
     assert emucoll(*options, cwd=tmp_path).exit_code == 0
 
 

@@ -153,8 +153,12 @@ def test_ctrl_c_leaves_the_answer_of_the_small_sizes(emucoll: Commands) -> None:
 
 
 @pytest.mark.full
-def test_the_run_of_the_target_ends_with_a_killed_profile(emucoll: Commands) -> None:
-    with emucoll.start("profile", "--program", f"{AT_SCALE}:stagger", cwd=CHECKOUT) as running:
+def test_the_run_of_the_target_ends_with_a_killed_profile(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    words = "profile", "--program", f"{AT_SCALE}:stagger"
+    state = {"EMUCOLL_STATE": str(tmp_path / "state")}  # the next command removes the layers there
+    with emucoll.start(*words, cwd=CHECKOUT, env=state) as running:
         running.until(lambda: is_past_the_first_sizes(running.err))
         assert any(map(is_sampled_run, running.processes()))
         send(running.process.pid, signal.SIGKILL)
@@ -175,5 +179,6 @@ def test_no_job_is_larger_than_max_np(
         "    store.add('ready', 1)\n"
         "    open(f'size-{world_size}', 'w').close()\n"
     )
-    emucoll("profile", "--program", "mine:main", *flags, "--target", 4096, cwd=tmp_path)
+    words = "profile", "--program", "mine:main", *flags, "--target", 4096
+    emucoll(*words, cwd=tmp_path, env={"EMUCOLL_DIRECT": str(tmp_path)})
     assert max(int(file.name.removeprefix("size-")) for file in tmp_path.glob("size-*")) == 16
