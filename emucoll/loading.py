@@ -446,10 +446,7 @@ def _try_copy(kind: str, path: str, modules: UsersModules) -> None:
     process makes one. Every other failure is left to the ranks.
     """
     if (turn := present_turn()) is not None and turn.modules.root == modules.root:
-        raise UsageError(
-            f"{kind} {path}: each rank imports {modules.root}, and would then start its runs "
-            'again. Put the calls of emucoll under `if __name__ == "__main__":`'
-        )
+        return  # the copy that is being tried makes a spec with its own name
     with redirect_stdout(StringIO()), guarded():
         try:
             modules.try_copy()

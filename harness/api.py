@@ -47,6 +47,7 @@ from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.spec import launch
 from emucoll.harness.spec.options.grids import expand_options
 from emucoll.harness.spec.run import Spec
+from emucoll.imports.copies import present_turn
 from emucoll.loading import look_in_working_folder
 
 if TYPE_CHECKING:
@@ -139,6 +140,11 @@ def _may_run_users_code[**P, T](starts_loop: bool) -> Callable[[Callable[P, T]],
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @functools.wraps(function)
         def call(*arguments: P.args, **keywords: P.kwargs) -> T:
+            if present_turn() is not None and function.__name__ != "specs":
+                raise UsageError(
+                    "each rank imports your module, and would then start its runs again. Put them "
+                    'under `if __name__ == "__main__":`'
+                )
             if starts_loop:
                 _reject_running_loop(function.__name__)
             if function.__name__ != "specs":

@@ -147,6 +147,22 @@ def test_sweep_profile_and_project_take_objects(own: ModuleType, tmp_path: Path)
     assert "validation-borrowed" in {warning.code for warning in unvalidated.warnings}
 
 
+@pytest.mark.ci
+def test_a_module_with_state_may_make_a_spec_with_its_own_name(tmp_path: Path) -> None:
+    source = """\
+from emucoll.api import run, spec
+SEEN = []
+def main(store, rank, n):
+    SEEN.append(rank)
+    assert SEEN == [rank]
+SPEC = spec(np=4, program="mine:main", world="virtual")
+if __name__ == "__main__":
+    print(run(SPEC).ok)
+"""
+    write(tmp_path, {"mine.py": source})
+    assert subprocess.check_output([sys.executable, "mine.py"], cwd=tmp_path) == b"True\n"
+
+
 @pytest.mark.full
 def test_a_script_may_pass_its_own_instance(tmp_path: Path) -> None:
     start = "from emucoll.api import run, spec; print(run(spec(np=2, formation=THREE)).ok)\n"
