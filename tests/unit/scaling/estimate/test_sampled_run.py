@@ -28,6 +28,7 @@ def observe(name: str, kind: str = "program") -> Trial:
 
 
 @pytest.mark.ci
+@pytest.mark.alone  # on busy cores, the slowest of the ranks is charged too much
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "name", "computing_s"),
