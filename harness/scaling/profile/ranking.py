@@ -6,7 +6,12 @@ from itertools import pairwise
 
 from emucoll.harness.formatting import format_duration, join_words
 from emucoll.harness.results.analysis.curves import NOT_ENOUGH_SIZES, ONE
-from emucoll.harness.scaling.profile.costs import MIN_SUPERLINEAR_EXPONENT, Costs, JobCost
+from emucoll.harness.scaling.profile.costs import (
+    MIN_SUPERLINEAR_EXPONENT,
+    Costs,
+    JobCost,
+    Quantity,
+)
 from emucoll.harness.spec.library_plan import MAX_REACH
 
 MIN_FINDING_SHARE = 0.01
@@ -20,15 +25,19 @@ _MIN_OF_LARGEST = 0.8
 
 
 def weight_s(cost: JobCost) -> float:
-    """Return how much a cost hurts at the target. A measured amount that no fit supports counts
-    with the lower end of its range, so that noise does not come first.
-    """
+    """Return how much a cost hurts at the target."""
     if cost.weight_s is not None:
         return cost.weight_s
-    quantity = cost.seconds or cost.amount
-    low, value, _, is_supported = quantity.at_target
-    amount = low if quantity.kind == "measured" and not is_supported else value
+    amount = _credible_amount(cost.seconds or cost.amount)
     return amount if cost.seconds else cost.in_seconds(amount)
+
+
+def _credible_amount(quantity: Quantity) -> float:
+    """Return an amount at the target. A measured one that no fit supports counts with the lower
+    end of its range, so that noise neither comes first nor disputes another cost's lead.
+    """
+    low, value, _, is_supported = quantity.at_target
+    return low if quantity.kind == "measured" and not is_supported else value
 
 
 def group_by_line(costs: Sequence[JobCost]) -> list[list[JobCost]]:
@@ -149,7 +158,7 @@ def _judge_contender(contender: JobCost, ranked: Sequence[JobCost], target: int)
     least_s = time.at_target.low
     if time.growth.failure or time.kind == "simulated":
         least_s = max(now_s, time.at_target.value * largest / target) if is_rising else now_s
-    notable = [rival for rival in rivals if rival.at_target.value > least_s]
+    notable = [rival for rival in rivals if _credible_amount(rival) > least_s]
     is_fastest = all(rival.growth.order <= time.growth.order for rival in notable)
     if not notable or (is_rising and is_largest_now and is_fastest):
         return None

@@ -1,11 +1,13 @@
 """The ranking, the summary and the rule for "undecided", which all workloads share."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import pytest
 
 from emucoll.harness.report.text import render_summary
 from emucoll.harness.results.analysis.growth import CPU_TIME
+from emucoll.harness.scaling.estimate.fits import growth_at_end
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.costs import Costs, JobCost, Place, Quantity, sum_times
 from emucoll.harness.scaling.profile.report import build_report
@@ -106,6 +108,16 @@ def test_a_cost_without_a_fit_leaves_the_answer_open_only_if_it_may_or_may_not_l
     assert (result.verdict and result.verdict.location, result.ok) == (verdict, verdict is not None)
     (odd,) = (each for each in result.findings if each.location == "odd.py:1")
     assert (odd.law, odd.at_target, result.total_at_target_s) == ("none fits", None, None)
+
+
+def test_microseconds_of_noise_do_not_dispute_the_lead_of_a_cost_without_a_fit() -> None:
+    """A barrier polls, and the last two times of the loop around its requests suggest n³."""
+    polls = cost("a.py:1", through(0.0015, 0.003, 0.006, 0.025, 0.1))
+    seconds = {800: 1e-5, 1600: 8e-5}
+    loop = Quantity.of(seconds, growth_at_end(seconds), TARGET, resource="cpu")
+    loop = replace(loop, at_target=loop.at_target._replace(low=0.0, is_supported=False))
+    result = profile_of(polls, JobCost(amount=loop, place=Place("a.py:2")))
+    assert result.verdict is not None and result.verdict.location == "a.py:1"
 
 
 def test_a_cost_that_jumps_about_does_not_decide_by_its_last_slope() -> None:
