@@ -1,1 +1,1 @@
-"""Measures how well the tests protect the source: branch coverage, and planted faults."""
+"""Measures how well the tests protect the source: line coverage, and planted faults."""

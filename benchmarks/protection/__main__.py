@@ -1,4 +1,4 @@
-"""Reports the branch coverage of recorded test runs, or how many planted faults their tests catch.
+"""Reports the line coverage of recorded test runs, or how many planted faults their tests catch.
 
     python -m benchmarks.protection coverage RECORDING…
     python -m benchmarks.protection faults RECORDING…
@@ -9,6 +9,8 @@
 import argparse
 import json
 import signal
+from functools import reduce
+from operator import or_
 from pathlib import Path
 from urllib.parse import quote
 
@@ -18,13 +20,11 @@ from benchmarks.resume import STUDIES, collect
 
 
 def report_coverage(recording: Recording) -> None:
-    """Print how many of the source's branches and statements the tests have executed."""
-    totals = recording.totals()
-    for name, covered, total in (
-        ("branches", totals["covered_branches"], totals["num_branches"]),
-        ("statements", totals["covered_lines"], totals["num_statements"]),
-    ):
-        print(f"{len(recording.seconds):,} tests cover {covered / total:.2%} of {total:,} {name}.")
+    """Print how many of the lines in the source's functions the tests have executed."""
+    possible = recording.table.lines_of_functions()
+    covered = possible & reduce(or_, recording.lines.values())
+    share, count = covered.bit_count() / possible.bit_count(), possible.bit_count()
+    print(f"{len(recording.seconds):,} tests cover {share:.2%} of {count:,} lines in functions.")
 
 
 def choose_faults(count: int, seed: int, since: str | None) -> list[Fault]:
@@ -65,11 +65,12 @@ def main() -> None:
     if options.count < 1:
         parser.error(f"--count is {options.count}: expected at least 1")
     for directory in options.recordings:
-        if not any(directory.glob("*/timeline.jsonl")):
+        if not any(directory.glob("*.lines")):
             parser.error(f"{directory} has no recording: see benchmarks/README.md")
-    recording = read_recording(options.recordings)
-    if recording.labels.keys().isdisjoint(map(str, source_files())):
-        parser.error("these recordings were not made in this checkout")
+    try:
+        recording = read_recording(options.recordings)
+    except ValueError as error:
+        parser.error(str(error))
     if options.measurement == "coverage":
         report_coverage(recording)
     else:

@@ -1,19 +1,17 @@
-"""Reads what the recorder has written: which tests cover which branches."""
+"""Reads what the recorder has written: which tests execute which lines."""
 
-import json
-import sqlite3
-from bisect import bisect_right
+import pickle
+import zlib
 from collections import defaultdict
-from collections.abc import Iterable
-from contextlib import closing
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from inspect import CO_OPTIMIZED
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from types import CodeType
+from typing import NamedTuple
 
-from coverage import Coverage
+import numpy as np
 
-Arc = tuple[int, int]
-"""A jump from one line to another. Negative numbers stand for entering or leaving a function."""
 SOURCE_DIRECTORIES = ("emucoll", "harness")
 
 
@@ -23,66 +21,86 @@ def source_files() -> list[Path]:
     return sorted(file for file in files if file.resolve() == Path.cwd() / file)
 
 
+class LineTable:
+    """Numbers the lines of all source files in one sequence."""
+
+    def __init__(self) -> None:
+        self.starts: dict[Path, int] = {}
+        self.size = 0
+        for file in source_files():
+            self.starts[file] = self.size
+            self.size += len(file.read_bytes().splitlines()) + 1
+
+    def starts_by_import_path(self) -> dict[str, int]:
+        """Return `starts` for the names that code has. `harness` is imported through a link."""
+        top = Path.cwd()
+        return {
+            str(folder / file): start
+            for file, start in self.starts.items()
+            for folder in (top, top / "emucoll")
+        }
+
+    def lines_of_functions(self) -> int:
+        """Return the set of the lines that have code within a function, as the bits of a number."""
+        marks = np.zeros(self.size, np.uint8)
+        for file, start in self.starts.items():
+            module = compile(file.read_bytes(), file, "exec")
+            marks[[start + line for line in _lines_of_functions(module)]] = 1
+        return _as_bits(marks.tobytes())
+
+
+def _lines_of_functions(code: CodeType) -> Iterator[int]:
+    if code.co_name == "__annotate__":
+        return
+    if code.co_flags & CO_OPTIMIZED:  # neither a module nor the body of a class
+        yield from (line for _, _, line in code.co_lines() if line and line != code.co_firstlineno)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _lines_of_functions(constant)
+
+
+def _as_bits(marks: bytes) -> int:
+    bits = np.packbits(np.frombuffer(marks, np.uint8), bitorder="little")
+    return int.from_bytes(bits.tobytes(), "little")
+
+
+class Entry(NamedTuple):
+    """What the recorder stores of a test, or of the fixtures of a file."""
+
+    label: str
+    seconds: float
+    compressed_marks: bytes
+
+
 @dataclass
 class Recording:
-    """The arcs that tests have executed. A label is a test's id, or a file for its fixtures."""
+    """The lines that tests have executed. A label is a test's id, or a file for its fixtures."""
 
-    labels: dict[str, dict[Arc, set[str]]] = field(
-        default_factory=lambda: defaultdict(lambda: defaultdict(set))
-    )
-    """The labels that cover an arc, by source file."""
+    table: LineTable = field(default_factory=LineTable)
+    lines: dict[str, int] = field(default_factory=lambda: defaultdict(int))
+    """The set of lines of each label, as the bits of a number."""
     seconds: dict[str, float] = field(default_factory=dict)
-    """How long each test took that was not skipped."""
+    """How long each test took."""
 
     def tests_of_line(self, file: str, line: int) -> list[str]:
         """Return the tests that execute a line, the quickest first."""
-        arcs = self.labels.get(file, {})
-        labels = {label for arc, labels in arcs.items() if line in arc for label in labels}
+        bit = 1 << self.table.starts[Path(file)] + line
+        labels = {label for label, lines in self.lines.items() if lines & bit}
         tests = [test for test in self.seconds if {test, test.partition("::")[0]} & labels]
         return sorted(tests, key=self.seconds.__getitem__)
 
-    def totals(self) -> dict[str, float]:
-        """Return the totals of coverage.py's JSON report, for all source files."""
-        with TemporaryDirectory() as scratch:
-            coverage = Coverage(data_file=f"{scratch}/data", branch=True, config_file=False)
-            arcs = {str(Path.cwd() / file): set(arcs) for file, arcs in self.labels.items()}
-            coverage.get_data().add_arcs(arcs)
-            report = Path(scratch, "report.json")
-            coverage.json_report([str(file) for file in source_files()], outfile=str(report))
-            totals: dict[str, float] = json.loads(report.read_text())["totals"]
-            return totals
-
 
 def read_recording(directories: Iterable[Path]) -> Recording:
-    """Join the recordings in these directories, which must have been made in this checkout."""
-    recording, top = Recording(), f"{Path.cwd()}/"
-    for timeline in (file for each in directories for file in each.glob("*/timeline.jsonl")):
-        entries = [json.loads(line) for line in timeline.read_text().splitlines()]
-        recording.seconds |= {
-            entry["label"]: entry["ended"] - entry["began"]
-            for entry in entries
-            if "::" in entry["label"] and not entry["skipped"]
-        }
-        starts = [entry["began"] for entry in entries]
-        for data_file in timeline.parent.glob("data.*"):
-            running = entries[max(0, bisect_right(starts, data_file.stat().st_mtime) - 1)]
-            is_pytest = f".pid{timeline.parent.name}." in data_file.name
-            for path, source, target, context in _read_arcs(data_file):
-                label = context if is_pytest else running["label"]
-                recording.labels[path.removeprefix(top)][source, target].add(label)
+    """Join the recordings in these directories. Raises ValueError if they are of other source."""
+    recording = Recording()
+    for path in (file for each in directories for file in each.glob("*.lines")):
+        with path.open("rb") as file:
+            while file.peek(1):
+                entry: Entry = pickle.load(file)
+                marks = zlib.decompress(entry.compressed_marks)
+                if len(marks) != recording.table.size:
+                    raise ValueError(f"the source has changed since {path} was recorded")
+                recording.lines[entry.label] |= _as_bits(marks)
+                if "::" in entry.label:
+                    recording.seconds[entry.label] = entry.seconds
     return recording
-
-
-def _read_arcs(data_file: Path) -> list[tuple[str, int, int, str]]:
-    """Return each arc's file, two lines and context. CoverageData would need a query for each pair
-    of a file and a context, so this uses coverage.py's documented schema.
-    """
-    query = """
-        SELECT path, fromno, tono, context FROM arc
-        JOIN file ON file.id = file_id JOIN context ON context.id = context_id
-    """
-    try:
-        with closing(sqlite3.connect(data_file)) as database:
-            return database.execute(query).fetchall()
-    except sqlite3.DatabaseError:
-        return []  # a test has killed the process while it was writing
