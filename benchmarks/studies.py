@@ -3,7 +3,7 @@
     python -m benchmarks.studies [--samples N] [NAME…]
 
 A study stores each sample in build/studies, and resumes there if it is started again on the same
-code. The tests run the first samples of each study, and hold the functions that measure them.
+code. Unless a study compares times, the tests run its first samples.
 """
 
 import argparse
@@ -21,7 +21,10 @@ from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
+from benchmarks import scale_studies, time_left
+from benchmarks.many_workers import cpu_per_worker_among_1000
 from benchmarks.resume import STUDIES, collect
+from benchmarks.scale_studies import HOPS, LARGEST_JOBS
 from emucoll.formation import FORMATIONS
 from emucoll.harness.diagnosis.lab.schema import LabSpec
 from emucoll.harness.diagnosis.lab.score import run_lab
@@ -38,17 +41,14 @@ from tests.planted.draws import drawn
 from tests.real_nccl import debian_nccl
 from tests.scale import (
     test_check,
-    test_diagnose_scale,
     test_ends,
     test_ft,
     test_planted,
     test_random_bottlenecks,
     test_scale,
-    test_time_left,
 )
 from tests.scale.test_advice_at_scale import JOBS as ADVISED_JOBS
 from tests.scale.test_planted import PLANTED_CASES, RELEASES
-from tests.scale.test_scale import FEW, FULL
 
 Figures = Mapping[str, float]
 """The values of one sample, by name. The mean of a truth value is a rate."""
@@ -153,15 +153,16 @@ def _interrupt(sample: str, folder: Path) -> Figures:
 
 def _hop_delay(sample: str, _: Path) -> Figures:
     allgather, nranks = sample.split()
-    return {sample: test_scale.time_over_delays(allgather, int(nranks), hop_s=0.005, enough=1.1)}
+    return {sample: scale_studies.time_over_delays(allgather, int(nranks), hop_s=0.005, enough=1.1)}
 
 
-_LARGEST_JOBS: dict[str, Callable[[Path], None]] = {
-    "allgather": lambda _: test_scale.assert_gathers_all_records("nccl-root", 120, FULL),
-    "diagnose": partial(test_diagnose_scale.assert_reading_is_linear, FULL),
-    "ft": lambda _: test_ft.assert_survives_a_failure(ranks_per_replica=FULL // 12),
-}
-_DELAYED_ALLGATHERS = [f"{name} {nranks}" for name in test_scale.HOPS for nranks in (8, 32, 128)]
+def _simulation_cost(options: str, _: Path) -> Figures:
+    return {options: scale_studies.cost_among_many("--formation", *options.split())}
+
+
+_SIMULATED_FORMATIONS = [*FORMATIONS, "nccl-multiroot --roots 48"]
+"""With a root for every 128 ranks, the cost depends on the processor's cache. With 48, not."""
+_DELAYED_ALLGATHERS = [f"{name} {nranks}" for name in HOPS for nranks in (8, 32, 128)]
 _ACCURATE = {"right": (0.95, 1.0), "false alarm": (0.0, 0.05)}
 ALL_STUDIES = {
     "planted-bottlenecks": Study(
@@ -183,7 +184,7 @@ ALL_STUDIES = {
     ),
     "growth": Study(range(1, 6), _growth, {"no noise, misleading": (0.0, 0.0)}),
     "advice": Study(ADVISED_JOBS, _advice),
-    "time-left": Study(test_time_left.JOBS, lambda job, _: test_time_left.estimated_over_true(job)),
+    "time-left": Study(time_left.JOBS, lambda job, _: time_left.estimated_over_true(job)),
     "harmless-changes": Study(
         [f"{name} {repeat}" for repeat in range(10) for name in test_check.HARMLESS],
         _harmless_change,
@@ -233,16 +234,22 @@ ALL_STUDIES = {
         _interrupt,
     ),
     "gallery": Study(STORIES, test_gallery.assert_story_runs),
-    "largest-jobs": Study(_LARGEST_JOBS, lambda name, folder: _LARGEST_JOBS[name](folder)),
+    "largest-jobs": Study(LARGEST_JOBS, lambda name, folder: LARGEST_JOBS[name](folder)),
     "formation-spread": Study(
         FORMATIONS,
-        lambda name, _: {name: test_scale.formation_spread(name, FULL)},
+        lambda name, _: {name: scale_studies.formation_spread(name)},
         dict.fromkeys(FORMATIONS, (1.0, 1.5)),
     ),
     "simulation-cost": Study(
-        FORMATIONS,
-        lambda name, _: {name: test_scale.cost_among_many(FEW, FULL, "--formation", name)},
-        dict.fromkeys(FORMATIONS, (0.0, 1.3)),
+        _SIMULATED_FORMATIONS, _simulation_cost, dict.fromkeys(_SIMULATED_FORMATIONS, (0.0, 1.3))
+    ),
+    "quadratic-loops": Study(
+        test_scale.LOOPS,
+        lambda loop, _: {loop: scale_studies.charge_after_doubling(loop)},
+        dict.fromkeys(test_scale.LOOPS, (3.4, 4.6)),
+    ),
+    "many-workers": Study(
+        range(5), lambda *_: {"ratio": cpu_per_worker_among_1000()}, {"ratio": (0.0, 1.2)}
     ),
     "hop-delay": Study(
         _DELAYED_ALLGATHERS, _hop_delay, dict.fromkeys(_DELAYED_ALLGATHERS, (1.0, 1.1))

@@ -16,7 +16,7 @@ import pytest
 
 from tests.cli.command import send
 from tests.interop.fetch import FetchError, fetch_trainers
-from tests.interop.script_runs import Scripts, torch_environment
+from tests.interop.script_runs import Scripts, torch_environment, torchrun
 from tests.repositories import commit
 from tests.unit.runtime.layer.folders import contents
 
@@ -221,15 +221,7 @@ def test_a_real_trainer_resumes_at_its_own_step_with_its_own_weights(
         return re.findall(r"(?:began|ended) at step (\d+) with weights (\S+)", output)
 
     def run_real_job(steps: int) -> list[tuple[str, str]]:
-        torchrun = (sys.executable, "-m", "torch.distributed.run", "--standalone")
-        command = (
-            *torchrun,
-            "--nproc-per-node=2",
-            "--local-addr=127.0.0.1",
-            script,
-            kind,
-            str(steps),
-        )
+        command = (*torchrun(2), script, kind, str(steps))
         options = {"cwd": scripts.folder, "env": os.environ | variables}
         return states(subprocess.check_output(command, text=True, **options))
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.script_runs import Scripts, torch_environment
+from tests.interop.script_runs import SLOW_IMPORTS, Scripts, torch_environment, torchrun
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
 
@@ -36,19 +36,18 @@ assert first.planner_data == second.planner_data
 """
 
 
-def run_python(folder: Path, *arguments: object, **variables: str) -> None:
+def run_with_torch(folder: Path, *arguments: object, **variables: str) -> None:
     environment = os.environ | torch_environment() | {"GLOO_SOCKET_IFNAME": "lo"} | variables
-    command = [sys.executable, *map(str, arguments)]
+    command = list(map(str, arguments))
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-3000:]
 
 
 def run_torchrun(folder: Path, nranks: int, layout: str) -> list[dict]:
     """Return each rank's trace. The checkpoint is in the folder `real`."""
-    options = ("--standalone", "--nproc-per-node", nranks, "--local-addr", "127.0.0.1")
-    arguments = (*options, SCRIPT, "real", *LAYOUTS[layout])
+    arguments = (*torchrun(nranks, imports=SLOW_IMPORTS), SCRIPT, "real", *LAYOUTS[layout])
     variables = {"TORCH_FR_BUFFER_SIZE": "100", "TMPDIR": str(folder)}
-    run_python(folder, "-m", "torch.distributed.run", *arguments, **variables)
+    run_with_torch(folder, *arguments, **variables)
     return [json.loads((folder / f"real.{rank}.json").read_text()) for rank in range(nranks)]
 
 
@@ -86,7 +85,7 @@ def test_groups_collectives_and_metadata_are_those_of_gloo(
         document = scripts.command("run", *arguments).document
         assert document["error"] is None
         assert_same_job(document["script"], traces)
-        run_python(scripts.folder, "-c", COMPARE, "real", folder)
+        run_with_torch(scripts.folder, sys.executable, "-c", COMPARE, "real", folder)
         real_ranks = len(document["script"]["real_ranks"])
         assert real_ranks == nranks if options else real_ranks < 16
         print(f"\n{nranks} ranks, {layout}: {real_ranks} real ranks")

@@ -5,14 +5,13 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.interop.script_runs import Scripts, torch_environment
+from tests.interop.script_runs import SLOW_IMPORTS, Scripts, torch_environment, torchrun
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
@@ -166,10 +165,9 @@ def run_real_job(scripts: Scripts, n: int, *arguments: object) -> Counter[str]:
     log = scripts.folder / "trace"
     calls = "trace=openat,read,write,writev,pread64"
     strace = ("strace", "-ff", "-y", "-s0", "--seccomp-bpf", "-e", calls, "-o", log)
-    torchrun = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node")
     environment = os.environ | torch_environment() | {"TMPDIR": str(scripts.folder)}
     environment |= {"GLOO_SOCKET_IFNAME": "lo"}
-    command = (*strace, *torchrun, n, "--local-addr=127.0.0.1", RESUMING, "real", *arguments)
+    command = (*strace, *torchrun(n, imports=SLOW_IMPORTS), RESUMING, "real", *arguments)
     subprocess.run(list(map(str, command)), cwd=scripts.folder, env=environment, check=True)
     seen = Counter[str]()
     for path in scripts.folder.glob("trace.*"):

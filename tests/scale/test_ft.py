@@ -1,7 +1,5 @@
 """Fault-tolerant jobs of thousands of ranks, and small ones with random faults."""
 
-from pathlib import Path
-
 import pytest
 
 from emucoll.harness.report.progress import Silent
@@ -12,7 +10,6 @@ from emucoll.harness.resilience.ft.simulator import VirtualJob
 from emucoll.harness.resilience.ft.spec import FtSpec, ReplicaFault, min_view_size
 from emucoll.harness.resilience.ft.tracker import History
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from tests.cli.command import Commands
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]
 
@@ -35,24 +32,6 @@ def survivors(history: History, spec: FtSpec) -> set[int]:
     assert find_violations(history, min_view_size(spec)) == []
     assert len(set(history.digests.values())) == 1
     return set(history.digests)
-
-
-@pytest.mark.alone  # beside other tests, healthy replicas miss their heartbeats
-def test_a_replica_is_killed_every_20_seconds(tmp_path: Path) -> None:
-    """Nine times in three minutes, each another one, and each returns; nothing is left behind."""
-    kills = [
-        word
-        for number in range(1, 10)
-        for word in ("--inject", f"replica={number}:kill@{20 * number}s,back=3s")
-    ]
-    steps = ("--steps", 95, "--step-time", "2s")  # the job outlasts the kills on any machine
-    job = ("--replicas", 12, "--ranks-per-replica", 340, *steps, *kills, "--json")
-    with Commands(tmp_path).start("ft", "run", *job) as running:
-        result = running.end(within_s=1200).document
-    assert (result["steps"], result["wrong"], result["broken"]) == (95, 0, [])
-    assert result["states_equal"]
-    assert [each["replica"] for each in result["failures"]] == list(range(1, 10))
-    assert all(each["back_s"] is not None for each in result["failures"])
 
 
 def assert_survives_a_failure(ranks_per_replica: int) -> None:

@@ -6,13 +6,12 @@ import pytest
 
 from tests.documented import CHECKOUT, PAGES, assert_current, examples_in
 
-pytestmark = [
-    pytest.mark.full,
-    pytest.mark.alone,
-    pytest.mark.timeout(1800),
-]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
 WITH_SLOW_EXAMPLES = [
-    page for page in PAGES if any(example.is_slow for example in examples_in(page.read_text()))
+    page
+    for page in PAGES
+    if page != CHECKOUT / "README.md"  # tests/install runs its examples
+    and any(example.is_slow for example in examples_in(page.read_text()))
 ]
 
 

@@ -1,4 +1,4 @@
-"""The time left that real runs tell, beside the time that they then take."""
+"""Compares the time left that real runs estimate with the time that they then take."""
 
 import statistics
 import time
@@ -6,13 +6,9 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any
 
-import pytest
-
 from emucoll.api import spec
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.runtime import run as worlds
-
-pytestmark = [pytest.mark.full, pytest.mark.alone, pytest.mark.timeout(1800)]
 
 PARTS = (0.25, 0.5, 0.75)
 
@@ -32,6 +28,7 @@ class Recorded(Silent):
         fraction: float,
         time_left_s: float | None = None,
     ) -> None:
+        """See Silent."""
         self.told[stage].append((time.monotonic(), time_left_s))
 
     def told_by_true(self, stage: str, whole_s: float, part: float) -> float:
@@ -69,8 +66,3 @@ def estimated_over_true(job: str) -> dict[str, float]:
     medians = {moment: statistics.median(each) for moment, each in ratios.items()}
     assert all(1 / 1.5 < ratio < 1.5 for ratio in medians.values()), medians
     return medians
-
-
-def test_the_estimated_time_left_is_within_a_factor_of_1_5() -> None:
-    """This is the first sample of the study `time-left`."""
-    assert len(estimated_over_true("ring")) == 2 * len(PARTS)

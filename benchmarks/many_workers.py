@@ -3,14 +3,14 @@ their host and for each of them, on a connection each, until they are told to st
 """
 
 import asyncio
+import os
 import secrets
-import statistics
 import subprocess
 import sys
 import time
 from contextlib import aclosing
+from unittest import mock
 
-import pytest
 import zmq.asyncio
 
 from emucoll.harness.runtime.launch.hosts import RemoteSite
@@ -25,11 +25,9 @@ from emucoll.harness.spec.launch import Launch
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 
-pytestmark = [pytest.mark.full, pytest.mark.alone]
 
-
-async def register(count: int) -> tuple[float, float]:
-    """Return the seconds that so many workers take, and the controller's CPU seconds for each."""
+async def register(count: int) -> float:
+    """Return the controller's CPU seconds for each of so many workers."""
     with zmq.asyncio.Context() as context:
         async with aclosing(RemoteSite(context, Launch(launcher="attach:1"), "127.0.0.1")) as site:
             clients = subprocess.Popen([sys.executable, __file__, site.rpc.endpoint])
@@ -39,30 +37,25 @@ async def register(count: int) -> tuple[float, float]:
                 site.places = dict.fromkeys(names, ("a", "127.0.0.1"))
                 placement = Placement(tuple(range(r, r + 1) for r in range(count)), None)
                 controller = Controller(resolve(Spec(nranks=count)), placement, id, id)
-                began, cpu_s = time.monotonic(), time.process_time()
+                cpu_s = time.process_time()
                 outcome = await controller.run(site)
                 assert (outcome.stage, outcome.failure) == (Stage.FORMING, UsageMistake("enough"))
-                return time.monotonic() - began, (time.process_time() - cpu_s) / count
+                return (time.process_time() - cpu_s) / count
             finally:
                 clients.kill()
                 clients.wait()
 
 
-def test_the_controllers_cpu_per_worker_is_constant_up_to_1000(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setenv("EMUCOLL_SECRET", secrets.token_hex(32))
+def cpu_per_worker_among_1000() -> float:
+    """Return the controller's CPU time for each of 1,000 workers, relative to each of 100."""
     raise_descriptor_limit()
-    pairs = [(asyncio.run(register(100)), asyncio.run(register(1000))) for _ in range(5)]
-    ratio = statistics.median(many[1] / few[1] for few, many in pairs)
-    print(
-        f"1,000 in at most {max(many[0] for _, many in pairs):.1f} s; CPU each ÷ at 100: "
-        f"{ratio:.2f}"
-    )
-    assert ratio <= 1.2
+    with mock.patch.dict(os.environ, EMUCOLL_SECRET=secrets.token_hex(32)):
+        few, many = (asyncio.run(register(count)) for count in (100, 1000))
+    return many / few
 
 
 def play_clients(endpoint: str) -> None:
+    """Speak for a host and all its workers."""
     keys, context = keys_from_environment(), zmq.Context()
     context.max_sockets = 2000
 
