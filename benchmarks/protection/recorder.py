@@ -5,13 +5,13 @@
 Each process that runs tests writes a file of its own in `$EMUCOLL_COVERAGE`.
 """
 
+import ctypes
 import marshal
 import os
 import pickle
 import shutil
 import sys
 import sysconfig
-import tempfile
 import time
 import zlib
 from collections.abc import Generator
@@ -21,6 +21,8 @@ import pytest
 
 from benchmarks.protection import line_monitor
 from benchmarks.protection.recording import Entry, LineTable
+
+_IPC_PRIVATE = _IPC_RMID = 0
 
 
 def pytest_configure() -> None:
@@ -35,13 +37,14 @@ def pytest_configure() -> None:
 class _Recorder:
     """Empties the table after each phase of a test, and stores what it held."""
 
-    def __init__(self, table_path: Path) -> None:
-        layout = LineTable()
-        table_path.write_bytes(bytes(layout.size))
-        Path(f"{table_path}.starts").write_bytes(marshal.dumps(layout.starts_by_import_path()))
-        self._table = line_monitor.start(str(table_path))
-        self._file = Path(os.environ["EMUCOLL_COVERAGE"]).resolve() / f"{os.getpid()}.lines"
-        self._file.parent.mkdir(parents=True, exist_ok=True)
+    def __init__(self, description: Path) -> None:
+        layout, libc = LineTable(), ctypes.CDLL(None)
+        table_id = libc.shmget(_IPC_PRIVATE, ctypes.c_size_t(layout.size), 0o600)
+        starts = layout.starts_by_import_path()
+        description.write_bytes(marshal.dumps((table_id, layout.size, starts)))
+        self._table = line_monitor.start(str(description))
+        libc.shmctl(table_id, _IPC_RMID, None)  # Linux keeps it until its last process has ended
+        self._file = description.with_suffix(".lines")
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> Generator[None]:
@@ -57,7 +60,7 @@ class _Recorder:
         sys.monitoring.restart_events()
         began_s = time.monotonic()
         yield  # nothing is stored of a test that fails or is skipped
-        marks, self._table[:] = self._table[:], bytes(len(self._table))
+        marks, self._table[:] = bytes(self._table), bytes(len(self._table))
         if 1 in marks:
             with self._file.open("ab") as file:
                 pickle.dump(Entry(label, time.monotonic() - began_s, zlib.compress(marks, 1)), file)
@@ -66,10 +69,9 @@ class _Recorder:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
     """Record while the tests run. Any earlier, xdist's workers would share one table."""
-    # emucoll keeps the user's code from changing files, but not from sharing memory.
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        table_path = Path(folder, "table")
-        session.config.pluginmanager.register(_Recorder(table_path))
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv(line_monitor.TABLE_VARIABLE, str(table_path))
-            return (yield)
+    description = Path(os.environ["EMUCOLL_COVERAGE"]).resolve() / f"{os.getpid()}.table"
+    description.parent.mkdir(parents=True, exist_ok=True)
+    session.config.pluginmanager.register(_Recorder(description))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(line_monitor.TABLE_VARIABLE, str(description))
+        return (yield)
