@@ -1,6 +1,7 @@
 """What all ranks of a script do with files, and how a script resumes from its checkpoints."""
 
 import hashlib
+import io
 import os
 import re
 import shutil
@@ -105,7 +106,9 @@ def test_loading_all_shards_counts_their_memory_without_needing_it(tmp_path: Pat
         assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss < 1 << 20  # KiB
     """
     document = Scripts(tmp_path).run(body, np=1024).document
-    assert rows_by_line(document)["train.py:7"]["read_bytes"] == pytest.approx(1 << 42, rel=0.01)
+    # Python fills its buffer anew after each of the few seeks that an archive needs.
+    bytes_per_load = rows_by_line(document)["train.py:7"]["read_bytes"] / 1024**2
+    assert 0 <= bytes_per_load - (4 << 20) < 5 * io.DEFAULT_BUFFER_SIZE
     assert document["script"]["peak_rss_bytes"] == pytest.approx(1 << 32, rel=0.1)
 
 
