@@ -90,7 +90,8 @@ def install_in_child() -> None:
 def run_rank(stop_at: Breakpoint | None, dump_descriptor: int, is_late: bool) -> NoReturn:
     """Run the script as the rank that `LINK` is connected as."""
     os.write(dump_descriptor, bytes(LINE_BYTES))
-    faulthandler.enable(dump_descriptor, all_threads=False)
+    # The last stack of a dump is taken as the place of a crash, so it must be that of Python.
+    faulthandler.enable(dump_descriptor, all_threads=False, c_stack=False)
     faulthandler.register(DUMP_SIGNAL, dump_descriptor, all_threads=True)
     environment.set_variables()
     FILES.start(is_late)
