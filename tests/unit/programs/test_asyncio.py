@@ -15,6 +15,7 @@ from emucoll.harness.runtime.tcp.layout import lay_out
 from emucoll.harness.spec.resolved import resolve
 from emucoll.machine import read_machine
 from emucoll.programs import watchdog
+from tests.one_fork import run_options
 from tests.unit.programs import asyncio_samples as samples
 from tests.unit.programs.test_programs import VIRTUAL, line_of, warnings_of
 
@@ -29,7 +30,7 @@ def in_the_checkout(repository, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(function: Callable[..., object], np: int = 4, **options: object) -> api.RunResult:
-    return api.run(api.spec(np=np, program=f"{samples.__name__}:{function.__name__}", **options))
+    return run_options(np=np, program=f"{samples.__name__}:{function.__name__}", **options)
 
 
 def assert_ok(result: api.RunResult) -> None:

@@ -13,6 +13,7 @@ from subprocess import PIPE
 import pytest
 
 from emucoll import api
+from tests.one_fork import run_options
 from tests.unit.programs.test_programs import VIRTUAL, in_both_worlds, warnings_of
 
 PROBES = Path(__file__).with_name("cpython_probes.py")
@@ -34,7 +35,7 @@ def save(tmp_path, monkeypatch) -> Callable[[str], str]:
 
 
 def run(module: str, np: int = 2, **options: object) -> api.RunResult:
-    return api.run(api.spec(np=np, program=f"{module}:main", deadline="100s", **options))
+    return run_options(np=np, program=f"{module}:main", deadline="100s", **options)
 
 
 def assert_ok(result: api.RunResult) -> None:

@@ -17,6 +17,7 @@ from emucoll import api
 from emucoll.programs import watchdog
 from emucoll.programs.process import NotEmulated
 from tests.in_this_process import run_here
+from tests.one_fork import run_options
 from tests.unit.programs import samples
 
 VIRTUAL = {"world": "virtual", "cluster": "ethernet-64"}
@@ -31,7 +32,7 @@ def in_the_checkout(repository, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(function: Callable[..., object], np: int = 4, **options: object) -> api.RunResult:
-    return api.run(api.spec(np=np, program=f"{samples.__name__}:{function.__name__}", **options))
+    return run_options(np=np, program=f"{samples.__name__}:{function.__name__}", **options)
 
 
 def line_of(function: Callable[..., object], text: str) -> int:
@@ -159,7 +160,7 @@ def test_modules_that_ask_at_import_who_they_are(world, tmp_path, monkeypatch) -
     (tmp_path / package / "start_up.py").write_text(START_UP.format(package))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
-    result = api.run(api.spec(np=5, ranks_per_host=2, program=f"{package}.start_up:main", **world))
+    result = run_options(np=5, ranks_per_host=2, program=f"{package}.start_up:main", **world)
     assert not warnings_of(result)
     assert [call.calls for call in result.program.calls] == [5]
 

@@ -11,6 +11,7 @@ import pytest
 from emucoll import api
 from emucoll.errors import UsageError
 from emucoll.harness.spec.fault_parser import parse_injection
+from tests.one_fork import run_options
 from tests.planted.own_state import KINDS
 from tests.unit.programs import recovery_samples as samples
 from tests.unit.programs.test_programs import VIRTUAL, line_of
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceW
 
 def run(program: Callable[..., object], *faults: str, **options: object) -> api.RunResult:
     options = {"np": 3, "ranks_per_host": 1, **VIRTUAL, **options}
-    return api.run(api.spec(program=program, inject=list(faults), **options))
+    return run_options(program=program, inject=list(faults), **options)
 
 
 def assert_ok(result: api.RunResult) -> None:

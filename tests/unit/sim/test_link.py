@@ -2,9 +2,9 @@
 
 import pytest
 
-from emucoll import api
 from emucoll.collectives import Comm
 from emucoll.harness.spec.profiles.clusters import find_cluster
+from tests.one_fork import run_options
 
 
 async def doubling_by_block(comm: Comm) -> None:
@@ -20,7 +20,7 @@ async def doubling_by_block(comm: Comm) -> None:
 
 def allgather_s(allgather: str, record_bytes: int) -> float:
     options = {"world": "virtual", "cluster": "ethernet-64", "record_bytes": record_bytes}
-    result = api.run(api.spec(np=32, allgather=allgather, **options))
+    result = run_options(np=32, allgather=allgather, **options)
     assert result.formation is not None and result.formation.seconds and result.total_s
     lookups_s = (phase.max_s or 0.0 for phase in result.phases if phase.name.endswith("addresses"))
     return result.total_s - result.formation.seconds - sum(lookups_s)

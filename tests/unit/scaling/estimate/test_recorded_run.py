@@ -6,7 +6,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from emucoll import api
 from emucoll.collectives.script import Script
 from emucoll.harness.scaling.estimate.child.process import run_trial
 from emucoll.harness.scaling.estimate.recording.causes import CauseTime
@@ -16,6 +15,7 @@ from emucoll.harness.scaling.profile.causes.measure.small_jobs import SmallJobs
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.sim.script_path import ScriptTimes, _walk_back
+from tests.one_fork import run_options
 from tests.unit.scaling.profile.small_profiles import source_at
 
 CAUSES, FORMATIONS = "tests.planted.causes", "tests.planted.bottlenecks"
@@ -31,7 +31,7 @@ def record(n: int, cluster: str = CLUSTER, **code: object) -> Trial:
 
 
 def plain_s(n: int, **code: str) -> float | None:
-    return api.run(api.spec(np=n, world="virtual", cluster=CLUSTER, **code)).total_s
+    return run_options(np=n, world="virtual", cluster=CLUSTER, **code).total_s
 
 
 def source_of(time: CauseTime) -> str:

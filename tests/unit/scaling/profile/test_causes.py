@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from emucoll import api
 from emucoll.errors import ErrorCode
 from emucoll.harness.report.text import render_summary
 from emucoll.harness.scaling.profile.causes.run import follow_causes
@@ -14,6 +13,7 @@ from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.wire.tcpstore import Op, Request
+from tests.one_fork import run_options
 from tests.planted import designs
 from tests.unit.scaling.profile.small_profiles import profile_with_target, small_profile, source_at
 
@@ -37,7 +37,7 @@ def warning_codes(result: ProfileResult) -> set[str]:
 
 def simulated_s(n: int, **code: str) -> float | None:
     """Return the time that the ordinary simulator gives."""
-    return api.run(api.spec(np=n, world="virtual", cluster=CLUSTER, **code)).total_s
+    return run_options(np=n, world="virtual", cluster=CLUSTER, **code).total_s
 
 
 @pytest.mark.ci
