@@ -75,6 +75,15 @@ class _Guesses:
         return bool(found and self._family and self._family.is_absent(int(found[1])))
 
     @cached_property
+    def file_sizes(self) -> dict[str, int]:
+        """The size of each file according to the metadata."""
+        sizes: dict[str, int] = defaultdict(int)
+        for stored in self._metadata.storage_data.values():
+            name = stored.relative_path
+            sizes[name] = max(sizes[name], stored.offset + stored.length)
+        return sizes
+
+    @cached_property
     def _copies(self) -> dict[_Place, Any]:
         copies: dict[_Place, Any] = {}
         for rank in self._family.names if self._family else ():
@@ -139,17 +148,25 @@ def _requests_by_file(reader: Any, plan: Any, guesses: _Guesses) -> dict[str | N
 
 
 def _provide(reader: Any, path: str, requests: list[Any], guesses: _Guesses) -> dict[Any, Any]:
-    """Give an absent file the items that are asked for, and return where they are in it."""
-    content, places = io.BytesIO(), {}
-    for index in dict.fromkeys(request.storage_index for request in requests):
-        if (blob := guesses.item(index)) is not None:
-            places[index] = dataclasses.replace(
-                reader.storage_data[index],
-                offset=content.tell(),
-                length=len(blob),
-                transform_descriptors=None,
-            )
-            content.write(blob)
+    """Give an absent file the items that are asked for, and return where they are in it.
+
+    Python reads a whole buffer at a time. So that a rank reads as many bytes as from the real file,
+    the gaps between the items are kept, up to the size of that buffer.
+    """
+    stored, content, places = reader.storage_data, io.BytesIO(), {}
+    indices = sorted({each.storage_index for each in requests}, key=lambda i: stored[i].offset)
+    file_bytes = guesses.file_sizes[stored[indices[0]].relative_path]
+    next_offsets = [*(stored[index].offset for index in indices[1:]), file_bytes]
+    for index, next_offset in zip(indices, next_offsets, strict=True):
+        if (blob := guesses.item(index)) is None:
+            continue
+        real = stored[index]
+        places[index] = dataclasses.replace(
+            real, offset=content.tell(), length=len(blob), transform_descriptors=None
+        )
+        gap_bytes = max(0, next_offset - real.offset - real.length)
+        content.write(blob)
+        content.write(bytes(min(gap_bytes, io.DEFAULT_BUFFER_SIZE)))
     FILES.absent.provide(path, content.getbuffer())
     FILES.absent.note_guess(path)
     return places
