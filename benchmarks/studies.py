@@ -49,6 +49,7 @@ from tests.scale import (
 )
 from tests.scale.test_advice_at_scale import JOBS as ADVISED_JOBS
 from tests.scale.test_planted import PLANTED_CASES, RELEASES
+from tests.unit.sharing.test_generated import SEEDS, assert_sharing_is_invisible
 
 Figures = Mapping[str, float]
 """The values of one sample, by name. The mean of a truth value is a rate."""
@@ -204,6 +205,12 @@ ALL_STUDIES = {
         {"broken fails": (0.95, 1.0), "harmless fails": (0.0, 0.0)},
     ),
     "own-state": Study(range(40), own_state.has_same_calls, {"same calls": (1.0, 1.0)}),
+    "shared-results": Study(
+        range(0, 2000, len(SEEDS)),
+        lambda first, folder: assert_sharing_is_invisible(
+            range(int(first), int(first) + len(SEEDS)), folder
+        ),
+    ),
     "unchanged-library": Study(range(20), _unchanged_library),
     "diagnose-scripted": Study(
         range(1, 201),

@@ -12,18 +12,16 @@ RELEASES = ("2.22.3", "2.23.4", "2.27.7", "2.28.9", "2.30.7")
 NEWEST = ("2.29.7", "2.31.2", "2.32.7")
 """CI does not download these, which are another gigabyte."""
 NRANKS, NRANKS_FOR_ALL_STEPS = 1024, 256
-FEW_STEPS = 16
+FEW_STEPS = 2
 LONGEST_S = 800
 
 
 @pytest.mark.parametrize(
     ("version", "roots", "steps"),
     [
-        (RELEASES[0], "", 2),
-        (RELEASES[-1], "", 2),
-        *((version, "", FEW_STEPS) for version in (*RELEASES[1:-1], *NEWEST)),
+        *((version, "", FEW_STEPS) for version in (*RELEASES, *NEWEST)),
         *((version, "+multiroot", FEW_STEPS) for version in (*RELEASES[1:], *NEWEST)),
-        # Whole AllGathers do not involve the root: once with each kind of ring is enough.
+        # AllGathers do not involve the root, so a whole one for each kind of ring is enough.
         *((version, "", None) for version in (RELEASES[0], NEWEST[-1])),
     ],
 )

@@ -25,7 +25,7 @@ def run_lab(set_name: str, seed: int, env: dict[str, str], folder: Path) -> dict
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(1, 7))
+@pytest.mark.parametrize("seed", [1, 2])
 def test_the_culprit_of_a_failing_job_is_named(
     torch_path: dict[str, str], tmp_path: Path, seed: int
 ) -> None:

@@ -1,7 +1,8 @@
 """Plans with no, one or two random bottlenecks: `profile` names the worst first, with its growth,
 and raises no alarm where there is none.
 
-These are the first samples of the studies `bottlenecks-simulated` and `bottlenecks-sockets`.
+The tests are the first samples of the study `bottlenecks-simulated`. The study
+`bottlenecks-sockets` measures the same plans.
 """
 
 import time
@@ -75,15 +76,7 @@ def measured_verdict(seed: int) -> Finding | None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(5))
 def test_simulations_name_the_worst_bottleneck(seed: int) -> None:
     verdict = simulated_verdict(seed)
     assert is_right(drawn(seed), verdict), (drawn(seed), verdict)
-
-
-@pytest.mark.full
-@pytest.mark.alone
-@pytest.mark.timeout(600)
-def test_runs_over_sockets_name_the_worst_bottleneck() -> None:
-    verdict = measured_verdict(0)
-    assert is_right(drawn(0), verdict), (drawn(0), verdict)

@@ -18,14 +18,18 @@ def differs(seed: int, folder: Path) -> bool:
     return run_sharing(source, folder).said != run_plainly(source)
 
 
-@pytest.mark.parametrize("seeds", [SEEDS, pytest.param(range(150, 2000), marks=pytest.mark.full)])
-def test_sharing_is_invisible(seeds: range, tmp_path: Path) -> None:
+def assert_sharing_is_invisible(seeds: range, tmp_path: Path) -> None:
     sharing = 0
     for seed in seeds:
         shared = run_sharing(source := generate(seed), tmp_path)
         assert shared.said == run_plainly(source), f"seed {seed}:\n{source}"
         sharing += any(line.startswith("t") and " = " in line for line in shared.lines)
     assert sharing > len(seeds) / 4, "too few programs have shared a table"
+
+
+def test_sharing_is_invisible(tmp_path: Path) -> None:
+    """This is the first sample of the study `shared-results`."""
+    assert_sharing_is_invisible(SEEDS, tmp_path)
 
 
 def forget_globals(original: Callable[..., None]) -> Callable[..., None]:
