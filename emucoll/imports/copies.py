@@ -160,10 +160,10 @@ class UsersModules:
         finally:
             _turn = outer
             self._exchange(hidden, copies)
-            if outer is None and len(sys.modules) != self._known_count:
-                copies.update(self._add_new_modules())
             if outer is None and len(self.specs) < len(self.names):
                 self._keep_first_copies(copies)
+            if outer is None and len(sys.modules) != self._known_count:
+                copies.update(self._add_new_modules())
 
     def _exchange(self, shown: Copies, taken: Copies) -> None:
         """Move the user's modules from `sys.modules` to `taken`, and show others in their place."""
@@ -187,7 +187,8 @@ class UsersModules:
         """Let the first copy of a module that only ranks import stand for its original. A sweep
         looks there for the files on which a result depends.
         """
-        for name in (self.names - self.specs.keys()) & copies.keys():
+        # A namespace package looks for its folders in its parent, which has to come first.
+        for name in sorted((self.names - self.specs.keys()) & copies.keys()):
             file = getattr(sys.modules.setdefault(name, copies[name]), "__file__", None)
             self._add(name, file or "")
 

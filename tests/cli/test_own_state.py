@@ -81,6 +81,20 @@ def test_a_module_that_a_function_imports_is_copied_too(emucoll: Commands, folde
     assert ended.exit_code == 0
 
 
+def test_a_function_can_import_from_folders_without_init(emucoll: Commands, folder: Path) -> None:
+    (folder / "a/b/c/d/e").mkdir(parents=True)
+    (folder / "a/b/c/d/e/calls.py").write_text("RANKS = []\n")
+    (folder / "nested.py").write_text(
+        "def main(store, rank, n):\n"
+        "    from a.b.c.d.e.calls import RANKS\n"
+        "    RANKS.append(rank)\n"
+        "    store.barrier('all', n)\n"
+        "    assert RANKS == [rank]\n"
+    )
+    flags = "-np", 3, "--world", "virtual", "--program", "nested:main"
+    assert emucoll("run", *flags, "--json", cwd=folder).document["error"] is None
+
+
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="Python 3.15 has introduced `lazy import`")
 @pytest.mark.parametrize(
     ("statement", "function"),
