@@ -47,7 +47,7 @@ _FAKE_BACKEND = re.compile(
 _WRONG_CALL = re.compile(r"(\w+)\.[\w.<>]+\(\) (?:got an unexpected|takes) ")
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _FAILED_WRITE = re.compile(
-    r"No space left on device|PytorchStreamWriter failed writing|unexpected pos"
+    r"No space left on device|PytorchStreamWriter failed writing|unexpected pos|iostream error"
 )
 _NO_FILE = re.compile(r"No such file|(unable|failed) to (open|create)|cannot open", re.IGNORECASE)
 _QUOTED_MISSING_FILE = re.compile(r"No such file or directory: '([^'\0]+)'")
