@@ -172,7 +172,7 @@ class SideBySide:
         make. `measures` says that their times or their memory will be compared, so that all must
         run as machine code. No process is started yet.
         """
-        self.trees = list(trees)
+        self.trees, self._measures = list(trees), measures
         self._needs_engine = measures and any(runs_engine_here(run.spec) for run in runs)
         self._variables = {HISTORY_VARIABLE: "off", DISCARD_VARIABLE: "1"}
         self._variables |= {ALWAYS_VARIABLE: "1"} if measures else {}
@@ -209,8 +209,20 @@ class SideBySide:
             for number, (tree, audit) in enumerate(self.imports.items()):
                 self._hook_folders[tree] = folder / str(number)
                 audit.write_hook(self._hook_folders[tree])
+            if self._measures:
+                self._compile_own_emucoll()
             self._cleanup = stack.pop_all()  # keeps the folder until __exit__
         return self
+
+    def _compile_own_emucoll(self) -> None:
+        """Give bytecode to each tree that has an emucoll of its own. A server that had to compile
+        it would be larger, and so would its workers, which could hide a leak of the other tree.
+        """
+        with ExitStack() as stack, postpone_signals():
+            for tree, audit in self.imports.items():
+                if audit.rules.sources.get("emucoll"):
+                    server = ForkServer(tree.folder, self._environment(tree), self._preloaded)
+                    stack.callback(server.end)
 
     def __exit__(self, *_: object) -> None:
         """End all server processes, and remove the hooks."""
