@@ -13,7 +13,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import scaled_dot_product_attention as attention
 
 NEEDS_REAL_GPU = {
-    *("CUDAGraph", "MemPool", "current_blas_handle", "current_solver_handle"),
+    *("CUDAGraph", "GreenContext", "MemPool"),
+    *("current_blas_handle", "current_solver_handle"),
     *(name for name in torch.cuda.__all__ if name.endswith("Storage")),
 }
 

@@ -28,7 +28,7 @@ def test_the_operators_of_cuda_compute_what_those_of_the_cpu_do(tmp_path: Path) 
 @pytest.mark.full
 def test_a_large_model_trains_without_its_memory(tmp_path: Path) -> None:
     body = """
-        import resource
+        import multiprocessing, resource; multiprocessing.set_start_method("fork")
         layers = (torch.nn.Linear(16384, 16384, bias=False, device="cuda") for _ in range(8))
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
         optimizer = torch.optim.AdamW(model.parameters())

@@ -85,7 +85,7 @@ def test_groups_collectives_and_metadata_are_those_of_gloo(
         document = scripts.command("run", *arguments).document
         assert document["error"] is None
         assert_same_job(document["script"], traces)
-        run_with_torch(scripts.folder, sys.executable, "-c", COMPARE, "real", folder)
+        run_with_torch(scripts.folder, sys.executable, "-c", COMPARE, "real", scripts.kept / folder)
         real_ranks = len(document["script"]["real_ranks"])
         assert real_ranks == nranks if options else real_ranks < 16
         print(f"\n{nranks} ranks, {layout}: {real_ranks} real ranks")

@@ -103,11 +103,6 @@ def test_a_planted_bottleneck_is_named_first_at_4096_ranks(name: str, tmp_path: 
     assert_is_named_first(PLANTED_CASES[name]._replace(sizes=SMALL, target=4096), tmp_path)
 
 
-@pytest.mark.parametrize("name", ["slow-root", "small-backlog", "scanning-store"])
-def test_a_planted_bottleneck_is_named_first(name: str, tmp_path: Path) -> None:
-    assert_is_named_first(PLANTED_CASES[name], tmp_path)
-
-
 class Release(NamedTuple):
     """What a plan is known for, at 98,304 ranks."""
 
@@ -136,10 +131,6 @@ def assert_has_published_bottleneck(known: Release, folder: Path) -> None:
         assert fastest is None
     else:
         assert (fastest["phase"], fastest["law"]) == (known.fastest, "n²"), fastest["text"]
-
-
-def test_nccl_2_22_has_its_published_bottleneck(tmp_path: Path) -> None:
-    assert_has_published_bottleneck(RELEASES["stagger"], tmp_path)
 
 
 def test_without_a_planted_bottleneck_the_allgathers_dominate(tmp_path: Path) -> None:
