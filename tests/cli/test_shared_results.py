@@ -48,8 +48,10 @@ async def star(comm):
 def test_a_profile_runs_the_target_and_charges_the_shared_line(
     design: str, emucoll: Commands, tmp_path: Path
 ) -> None:
-    """All ranks together would compute for about three minutes."""
-    (tmp_path / "own.py").write_text(OWN)
+    """All ranks together would compute for about ten minutes. With a quarter of that, a fast
+    machine would be done while the store is still busy, and the line would not delay the job.
+    """
+    (tmp_path / "own.py").write_text(OWN.replace("* 4", "* 16"))
     flags = *design.split(), "--target", TARGET, "--budget", "30s", "--json"
     document = emucoll("profile", *flags, cwd=tmp_path).document
     run = document["target_run"]
