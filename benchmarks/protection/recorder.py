@@ -62,7 +62,7 @@ class _Recorder:
         yield  # nothing is stored of a test that fails or is skipped
         marks, self._table[:] = bytes(self._table), bytes(len(self._table))
         if 1 in marks:
-            with self._file.open("ab") as file:
+            with open(self._file, "ab") as file:  # a test may have replaced `Path.open`
                 pickle.dump(Entry(label, time.monotonic() - began_s, zlib.compress(marks, 1)), file)
 
 
