@@ -65,6 +65,7 @@ def run(plan: str, n: int, cluster: Cluster, name: str, hosts: np.ndarray) -> Ru
     return result
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("plan", ["nccl-2.22.3", "nccl-2.23.4+multiroot", "nccl-2.30.7", "ncclx"])
 @pytest.mark.parametrize(("n", "order"), [(2, "host"), (15, "host"), (164, "host"), (96, "random")])

@@ -38,6 +38,7 @@ def seconds(n: int, cluster: str, **costs: float | None) -> tuple[dict[str, np.n
     return {**found_s, "total": np.array(run.totals)}, run.loop.events
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("n", "cluster", "costs"),

@@ -70,7 +70,7 @@ def case(n: int, broad: bool = True, **options: Any) -> object:
     return pytest.param(n, options, marks=[pytest.mark.full] if broad else [], id=name)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("n", "options"),
     [
@@ -103,6 +103,8 @@ def test_the_counts_of_doubling_on_paper() -> None:
     assert work.ranks.bytes - empty.ranks.bytes == 8 * 7 * 100
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("n", "options", "tolerance"),
     [

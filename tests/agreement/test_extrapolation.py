@@ -36,7 +36,7 @@ def extrapolate(task: Task, max_np: int) -> Times:
     return times_of(estimate(msgspec.structs.replace(question_of(task), max_np=max_np)))
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_extrapolation_agrees_with_the_simulation_of_the_same_size() -> None:
     task = task_of(512, allgather=ALTERNATING)
     simulated, extrapolated = simulate(task), extrapolate(task, 128)
@@ -49,6 +49,7 @@ def test_an_extrapolation_agrees_with_the_simulation_of_the_same_size() -> None:
     assert outer_s[1] == pytest.approx(outer_s[0], rel=0.02)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "seed",
     [

@@ -131,6 +131,7 @@ def test_dropped_syns_are_played_in_numbers(plan: str) -> None:
     assert compare(spec, replace(setting, costs=replace(setting.costs, somaxconn=4)))
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("plan", PLAYED)
 def test_whole_plans_are_equal_on_a_bundled_cluster(plan: str) -> None:

@@ -52,7 +52,7 @@ ONE_RETURNS = ("replica=1:kill@step2,back=600ms",)
 TWO_ARE_LOST = ("replica=3:kill@step1", "replica=0:kill@step3")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("policy", "faults"),
     [

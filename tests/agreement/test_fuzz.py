@@ -35,7 +35,7 @@ FIRST = {
 QUICK = "nobody-heals", "kept-before-the-verdict", "waiting-counts-as-work"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_first_seeds_violate_no_invariant() -> None:
     """With the first few seeds; the study `ft-invariants` simulates ten thousand."""
     assert [

@@ -133,7 +133,7 @@ class KnowsItsHosts(TcpStoreRing):
         return await super().form(rank, job)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("world", ["loopback", "virtual"])
 def test_a_formation_knows_its_hosts(world: str) -> None:
     formation = "tests.agreement.test_hosts:KnowsItsHosts"

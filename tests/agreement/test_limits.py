@@ -48,6 +48,7 @@ def confirm(failure: Failure, setting: str, unit: int = 1) -> None:
     assert setting in failure.setting
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("plan", "changes", "n", "key", "setting"),

@@ -40,6 +40,7 @@ def test_all_pairs_meet() -> None:
     }
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("formation", "allgather", "n", "record_bytes"),

@@ -70,7 +70,7 @@ def groups_s(result: RunResult) -> float:
     return next(phase.mean_s for phase in result.phases if phase.name == "groups")
 
 
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: " ".join(map(str, way.values())))
 def test_three_worlds_agree(way: dict) -> None:
     options = {"np": 24, "groups": "tp=4,dp=*"} | way
@@ -117,6 +117,7 @@ def test_aggregated_gloo_requests_take_as_long_as_single_ones(n: int, sizes: str
         assert projected.phases[name] == pytest.approx(means_s[name], rel=0.05)
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("cluster", "error"), [(f"{CLUSTER}+store_read=none", 0.05), (CLUSTER, 0.15)]

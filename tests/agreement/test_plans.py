@@ -114,6 +114,7 @@ def check(result: RunResult, name: str, n: int, steps: int | None = None) -> Non
 LIKE_ANOTHER = [name for name in NAMES if re.search(r"nccl-2\.2[378]|multiroot", name)]
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "n"),

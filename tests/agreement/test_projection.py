@@ -144,6 +144,7 @@ def test_shuffled_ranks_are_slower_than_ranks_by_host() -> None:
     assert by_order["random"] / by_order["host"] == pytest.approx(expected, rel=0.05)
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("skew", ["uniform:2s", "normal:1s:200ms", "ranks:3=1s,63=2s"])
 def test_a_start_skew_takes_as_long_as_in_a_run(skew: str) -> None:

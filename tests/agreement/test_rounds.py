@@ -120,6 +120,7 @@ SHAPES = [(1, 28), (2, 0), (3, 1), (5, 120), (8, 2320), (15, 28), (64, 120), (25
 """The number of ranks, and the bytes of a record."""
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("allgather", "shape", "skew_s"),

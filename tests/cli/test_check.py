@@ -130,7 +130,7 @@ def test_a_change_without_more_work_passes(check: Checking, repository: Path) ->
     assert "PASSED up to " in words and "All 10 gates passed." in words
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_check_compares_with_a_stored_baseline(
     check: Checking, repository: Path, baseline: tuple[Ended, Path]
 ) -> None:
@@ -163,7 +163,7 @@ def test_a_gate_that_the_baseline_lacks_is_refused(
     assert "The check file has changed" in told.error["evidence"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("against", ["revision", pytest.param("baseline", marks=pytest.mark.full)])
 def test_a_kind_of_work_that_the_base_lacks_fails_the_gate(
     check: Checking, repository: Path, against: str
@@ -184,7 +184,7 @@ def test_a_kind_of_work_that_the_base_lacks_fails_the_gate(
     assert (requests["verdict"], requests["base"]) == ("fail", 0)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_metric_that_the_baseline_lacks_is_not_compared(
     check: Checking, repository: Path, tmp_path: Path
 ) -> None:
@@ -230,7 +230,7 @@ def test_a_base_that_cannot_run(check: Checking, repository: Path) -> None:
     assert {"new-runs", "dirty"} <= told.warnings.keys()
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_renamed_module_does_not_hide_a_regression(check: Checking, repository: Path) -> None:
     changed(repository, *PUBLISHED_TWICE)
     git(repository, "mv", "treeboot.py", "renamed.py")
@@ -341,7 +341,7 @@ def test_a_mistake_in_the_file(
     assert markdown.read_text().startswith("❔ **UNCLEAR**: The change was not checked.")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_what_cannot_be_had(check: Checking, tmp_path: Path) -> None:
     for flags, what in (
         (("--base", "nowhere"), "there is no revision 'nowhere' here"),
@@ -374,7 +374,7 @@ def test_the_example_of_a_teams_own_tests_passes(repository: Path) -> None:
     assert "passed" in told.stdout
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_interrupted_check_leaves_no_verdict(emucoll: Commands, repository: Path) -> None:
     junit = repository / "junit.xml"
     junit.write_text("all is well")

@@ -87,7 +87,7 @@ def added_requests(document: dict[str, Any]) -> float:
     return float(gate["candidate"] - gate["base"])
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("folder", "how"),
     [

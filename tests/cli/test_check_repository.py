@@ -67,8 +67,7 @@ def committed(top: Path) -> list[str]:
     return git(top, "show", "--name-only", "--format=").split()
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("words", "is_linked", "expected"),
     [
@@ -94,8 +93,7 @@ def test_a_pre_commit_hook_leaves_the_commit_as_it_is(
     assert committed(top) == expected
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize("command", [CHECK, COMPARE], ids=["check", "compare"])
 def test_in_a_pre_push_hook(top: Path, command: str) -> None:
     git(top.parent, "init", "--bare", "remote")
@@ -105,8 +103,7 @@ def test_in_a_pre_push_hook(top: Path, command: str) -> None:
     assert git(top.parent / "remote", "rev-parse", "feature") == git(top, "rev-parse", "HEAD")
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize("is_stopped", [False, True], ids=["exec", "stopped"])
 def test_during_a_rebase(top: Path, is_stopped: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     git(top, "switch", "main")
@@ -199,7 +196,7 @@ def test_a_repository_of_another_owner_is_checked_once_it_is_trusted(
     subprocess.run(guarded(top), shell=True, cwd=top, check=True)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @needs_lfs
 def test_a_run_that_reads_an_lfs_pointer_gives_no_verdict(
     emucoll: Commands, top: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -220,7 +217,7 @@ def test_a_run_that_reads_an_lfs_pointer_gives_no_verdict(
     assert "has read sub/shards.txt, of which the working tree" in read.document["error"]["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_base_imports_an_unchanged_submodule_and_its_built_files(
     emucoll: Commands, top: Path, tmp_path: Path
 ) -> None:

@@ -137,7 +137,7 @@ def reads(nbytes: int, is_local: bool = False, by_all: bool = True) -> Side:
     return side
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_reading_on_all_ranks_fails_at_its_line_unless_the_file_is_local(check: Check) -> None:
     by_one = reads(10**8, by_all=False)
     ((metric, gate),) = not_passed(check(by_one, reads(10**8))).items()
@@ -248,6 +248,7 @@ RAISES = above(4096, failed(1, ErrorCode.RANK_RAISED))
 TOO_LARGE = above(4096, failed(2, ErrorCode.DOES_NOT_FIT))
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("base", "candidate", "options", "exit_code", "largest_n"),
@@ -312,6 +313,7 @@ def uses_files(seconds: Callable[[int], float]) -> Side:
     return side
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("seconds", "at_target_s"),
@@ -361,6 +363,7 @@ def test_a_base_that_would_take_hours_does_not_run_the_target(check: Check) -> N
     assert (ended.exit_code, ended.document["evidence"]["largest_n"]) == (0, 4096)
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(("cpu_s", "repeats"), [(10.5, 1), (12.5, 4)])
 def test_time_needs_repeats_only_near_its_bound(check: Check, cpu_s: float, repeats: int) -> None:
@@ -403,6 +406,7 @@ def test_what_no_other_run_can_change_ends_the_check_at_once(
     assert words in ended.out.decode()
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(("line", "runs"), [("train.py:2", 1), ("train.py:1", 3)])
 def test_gpu_memory_is_measured_again_unless_a_changed_line_allocates_it(
@@ -421,6 +425,7 @@ def test_gpu_memory_is_measured_again_unless_a_changed_line_allocates_it(
     assert sizes.count(300) == runs
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("file", "options", "shortcut", "of_base", "of_candidate"),
@@ -449,7 +454,7 @@ def test_a_check_costs_what_the_change_deserves(
     assert check(broadcasts, failed(1, ErrorCode.RANK_RAISED)).exit_code == 1
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_kept_base_confirms_only_a_clear_pass(
     check: Check,
     tmp_path: Path,

@@ -78,7 +78,7 @@ def test_a_regression_fails_until_a_commit_accepts_its_metric(top: Path) -> None
     assert "the second count is needed" in accepted.stdout
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_failing_run_cannot_be_accepted(top: Path) -> None:
     (top / "mine.py").write_text(PROGRAM + "    raise ValueError\n")
     add_commit(top, "Break it\n\nAccept-Regression: * everything")

@@ -236,6 +236,7 @@ def test_a_run_that_failed_has_nothing_to_compare(emucoll: Commands, tmp_path: P
     assert "failed and has no phases" in ended.error["what"]
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("name", ["/dev/stdin", "-"])
 def test_a_pipe_is_a_log(emucoll: Commands, name: str) -> None:

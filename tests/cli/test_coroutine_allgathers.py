@@ -11,6 +11,8 @@ from tests.documented import CHECKOUT, file_in
 VIRTUAL = ("--world", "virtual", "--cluster", "h100-roce-98k")
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "command",
     [

@@ -45,7 +45,7 @@ def test_a_new_sweep_has_the_corrected_plan(emucoll: Commands, tmp_path: Path) -
     assert "corrected-plan" in compared.warnings
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("release", "name"),
     [("de2dbb6", "plans"), ("ae788ca1", "large-records"), ("0f29caee", "small-writes")],
@@ -65,7 +65,7 @@ def test_a_baseline_of_an_earlier_model_asks_for_an_update(
     assert any(gate["metric"] == "total_s" for gate in after["gates"])
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_baseline_of_an_earlier_cluster_still_gates_its_counts(
     emucoll: Commands, tmp_path: Path
 ) -> None:

@@ -6,6 +6,7 @@ from tests.cli.command import Commands
 from tests.cli.in_process import in_process
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("allgather", "n", "rank", "what", "wrong", "first"),

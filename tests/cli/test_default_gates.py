@@ -25,6 +25,7 @@ LOOP = """\
 """At the target, it exceeds the default budget several times even on a fast processor."""
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("arguments", "cause"),

@@ -54,7 +54,7 @@ def test_one_more_message_is_reported_as_worse(
     assert "# +  ranks.connections" in text
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_run_does_not_differ_from_itself(sweep: Path) -> None:
     told = in_process("compare", sweep, sweep, "--json").document
     assert {row["verdict"] for row in told["rows"]} <= {"same", "noise"}

@@ -24,6 +24,8 @@ def name_of(page: Path) -> str:
     return str(page.relative_to(CHECKOUT))
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "page",

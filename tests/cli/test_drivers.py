@@ -63,8 +63,7 @@ def test_what_python_takes_over(
     assert (gather["driver"], gather["compiled_ranks"]) == (driver, compiled_ranks)
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("machine", "says"),
     [
@@ -132,7 +131,7 @@ def test_a_short_run_does_not_wait_for_the_compiler(
         assert len(run("history", metric, "--json").document["series"]) == series
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_interrupt_ends_the_compilers(
     emucoll: Commands, tmp_path: Path, new_installation: dict[str, str]
 ) -> None:

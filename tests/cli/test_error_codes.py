@@ -54,6 +54,7 @@ def test_a_failure_has_its_code(arguments: str, exit_code: int, code: str, tmp_p
     assert (ended.exit_code, ended.error["code"]) == (exit_code, code), ended.error
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("program", "code"),

@@ -144,7 +144,7 @@ def test_an_unvalidated_plan_is_undecided(emucoll: Commands, tmp_path: Path) -> 
     assert "was never checked against a run" in ended.document["error"]["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_profiles_are_found_where_the_packages_are_installed(tmp_path: Path) -> None:
     """Not by way of the checkout: here they are copied as a wheel holds them, in whole folders."""
     installed, elsewhere = tmp_path / "installed", tmp_path / "elsewhere"
@@ -237,7 +237,7 @@ def test_size_and_bandwidth_give_the_write_time() -> None:
     assert the_point("--profile", "llama3-16k", "--checkpoint-write", 10).checkpoint_write_s == 10
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_what_changes_are_worth() -> None:
     flags = ("--profile", "h100-98k", "--job-length", "240h")
     point = the_point(*flags)
@@ -314,7 +314,7 @@ def test_causes_are_sampled_from_the_counts() -> None:
     assert asked("--profile", "llama3-16k", "--monte-carlo", 0).points[0].monte_carlo is None
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_seed_gives_the_same_again_and_a_size_does_not_hang_on_others() -> None:
     flags = ("--profile", "h100-98k", "-n")
     alone, both = asked(*flags, 98304), asked(*flags, "8192,98304")

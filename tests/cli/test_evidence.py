@@ -54,7 +54,7 @@ def test_harmless_change_passes_and_says_what_has_run(check: Check, tmp_path: Pa
     assert evidence["verified"] and all(text in headline for text in evidence["verified"])
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_smaller_claim_has_no_tick_and_needs_the_changed_code_to_run(
     check: Check, tmp_path: Path
 ) -> None:
@@ -94,7 +94,7 @@ def test_projected_timeout_is_named_although_its_line_fails_other_gates(
     assert "gates, on" in details and "timeout of 300 s" in details
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_start_skew_gates_a_timeout(check: Check) -> None:
     base = BASE + "    store.wait(['a/0'], timedelta(seconds=60))\n"
     candidate = base.replace("60", "5")

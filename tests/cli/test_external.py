@@ -46,6 +46,7 @@ def wait_for(running: Running, path: Path) -> dict[str, Any]:
     return rendezvous
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("formation", ["nccl-root", "nccl-root-2.22", "nccl-multiroot"])
 def test_a_rank_of_another_program_joins_the_ring(
@@ -106,7 +107,7 @@ def test_a_worker_all_of_whose_ranks_are_external(emucoll: Commands, tmp_path: P
     assert np.isnan(totals).tolist() == [False, False, True, True]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_record_that_changes_on_its_way_is_found(emucoll: Commands, tmp_path: Path) -> None:
     """What rank 3 sends nobody knows before, but it must be the same everywhere: rank 4 passes it
     on flipped, to a rank of the same worker, or to one of another.

@@ -44,6 +44,7 @@ def forming(running: Running) -> bool:
     return sum(len(sockets(pid)) for name, pid in pids.items() if name != "root") >= 128
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(("formation", "server"), FORMATIONS)
 def test_a_rank_that_raises(emucoll: Commands, formation: str, server: str) -> None:
@@ -65,6 +66,7 @@ def test_a_worker_that_is_killed(emucoll: Commands) -> None:
     assert (ended.error["worker"], ended.error["phase"]) == (1, "gathering")
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(("formation", "server"), FORMATIONS)
 def test_a_server_that_is_killed(emucoll: Commands, formation: str, server: str) -> None:
@@ -76,6 +78,7 @@ def test_a_server_that_is_killed(emucoll: Commands, formation: str, server: str)
     assert (ended.error["peer"], ended.error["phase"]) == (server, "forming")
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("victim", ["worker 0", "root"])
 def test_a_process_killed_during_the_formation_is_named(emucoll: Commands, victim: str) -> None:

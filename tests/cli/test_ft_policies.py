@@ -57,6 +57,7 @@ def test_a_failing_policys_line_is_named_over_sockets(emucoll: Commands, name: s
     assert place_of_mistake(name) in failed.error["what"]
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "command",

@@ -102,6 +102,7 @@ def test_a_violation_that_needs_two_faults_is_shown_with_two(emucoll: Commands, 
     assert violation["faults"] == violation["command"].count("crash@") == 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("program", "cause"),
     [
@@ -129,7 +130,7 @@ def test_a_restart_resets_the_globals_of_its_rank(emucoll: Commands, tmp_path) -
     assert emucoll(*options, cwd=tmp_path).exit_code == 0
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_search_that_runs_out_of_time_is_no_pass(emucoll: Commands) -> None:
     began_s = time.monotonic()
     ended = search(emucoll, "examples.election:elect", "--budget", "1ms")
@@ -272,7 +273,7 @@ def test_a_timeout_is_no_violation_if_emucoll_has_chosen_to_outlast_it(emucoll: 
     assert (ended.exit_code, ended.document["search"]["timed_out"]) == (0, 2)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_pass_names_the_code_that_it_has_not_tested(emucoll: Commands) -> None:
     ended = search(emucoll, f"{ENDINGS}:has_untested_code", "--faults", "crash", np=2)
     branches, handler, subprocesses, *_ = ended.document["not_checked"]
@@ -292,7 +293,7 @@ def main(store, rank, world_size):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_what_an_import_opens_is_private_and_can_be_torn(emucoll: Commands, tmp_path) -> None:
     (tmp_path / "journaling.py").write_text(AT_IMPORT)
     (tmp_path / "journal").write_text("[]\n")

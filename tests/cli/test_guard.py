@@ -118,6 +118,7 @@ def line_of(function: str) -> str:
     return f"own.py:{number}"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("command", "function"),
     [
@@ -144,6 +145,7 @@ def test_endless_allocation_is_stopped_at_its_line(
     assert line_of(function) in ended.out.decode() and f"{limit} of memory" in ended.out.decode()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("program", "exit_code"),
     [
@@ -163,6 +165,7 @@ def test_only_memory_in_use_counts_and_no_words_do(
     assert emucoll("run", *flags, cwd=folder, env=LIMIT).exit_code == exit_code
 
 
+@pytest.mark.full
 def test_the_python_api_survives_a_call_that_fills_the_memory(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -198,6 +201,7 @@ def test_a_profile_suggests_no_run_that_would_be_stopped(emucoll: Commands, fold
     assert "EMUCOLL_MEMORY_GIB" in text and "emucoll run" not in text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("value", ["lots", "0", "nan"])
 def test_a_limit_that_is_no_amount_is_refused(emucoll: Commands, folder: Path, value: str) -> None:
     flags = "-np", 8, "--world", "virtual", "--allgather", "own:no_table", "--json"

@@ -33,6 +33,7 @@ def hash_with(seed: int) -> str:
     return subprocess.check_output(command, env=environment, text=True).strip()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("variable", "seeds"), [("", (7, 8, 9)), ("5", (5, 5, 5))])
 def test_each_worker_has_its_own_seed_unless_the_user_sets_one(
     tmp_path: Path, variable: str, seeds: tuple[int, ...]

@@ -19,6 +19,7 @@ IN_BOTH_WORLDS = pytest.mark.parametrize(
 _MORE_JOBS = product((1, 2, 8, 9, 64, 257), ("1", "8", "3,8,1"), ("hierarchical", "ring"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("nranks", "per_host", "allgather"),
     [
@@ -53,6 +54,7 @@ def test_the_names_are_free_again_after_a_restart(emucoll: Commands) -> None:
     assert (document["ok"], len(document["restarts"])) == (True, 2)
 
 
+@pytest.mark.full
 def test_the_time_is_that_of_the_stores_work_for_one_client_of_each_host(tmp_path: Path) -> None:
     """The figures are those of h100-roce-98k: 13 µs to accept, 18 µs to read and 5 µs to write."""
     hosts, flags = 512, ("--target", 4096, *VIRTUAL, "--json")
@@ -65,6 +67,7 @@ def test_the_time_is_that_of_the_stores_work_for_one_client_of_each_host(tmp_pat
     assert 1e6 * best["lookup_s"] / hosts == pytest.approx(2 * (18 + 5), rel=0.1)
 
 
+@pytest.mark.full
 @IN_BOTH_WORLDS
 @pytest.mark.parametrize(
     ("formation", "says"),
@@ -92,6 +95,7 @@ def test_a_projection_notices_a_wrong_address_although_it_connects_nobody(
     assert ended.exit_code and "for rank 8, whose ring listener" in " ".join(ended.err.split())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "world",
     [VIRTUAL, *(pytest.param(("--workers", n), marks=pytest.mark.ci) for n in (1, 2))],
@@ -106,6 +110,7 @@ def test_two_listeners_with_one_name_are_both_named(
     assert "ranks 8 and 15 both listen at the name 'leader' on host 1" in ended.error["evidence"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("fault", "world"),
     [
@@ -129,7 +134,7 @@ def test_the_store_is_killed_after_half_of_the_leaders(emucoll: Commands) -> Non
     assert ended.exit_code == 3 and "store" in ended.error["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_two_jobs_on_one_machine_do_not_meet(emucoll: Commands) -> None:
     """Each leader listens for seconds, while a member of its own job is late."""
     late = "--start-skew", "ranks:7=2s", "--seed", 1
@@ -141,6 +146,8 @@ def test_two_jobs_on_one_machine_do_not_meet(emucoll: Commands) -> None:
     assert [(each["ok"], each["wrong"]) for each in documents] == [(True, 0)] * 2
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @IN_BOTH_WORLDS
 def test_a_formation_without_a_store_can_provide_addresses(
     emucoll: Commands, world: tuple[object, ...]
@@ -156,6 +163,7 @@ def test_the_verdict_names_the_way_out_of_the_stores_lookup() -> None:
     assert b"provide_addresses" not in in_process(*job, *LEADERS).out
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("formation", "line"),

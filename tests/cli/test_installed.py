@@ -79,6 +79,7 @@ def test_a_formation_of_a_harness_of_ones_own(
     assert "using the harness.bootstrap:Mine" in installed("emucoll", *words, **variables)
 
 
+@pytest.mark.full
 def test_a_formation_is_found_in_a_harness_without_init(
     installed: Installed, tmp_path: Path
 ) -> None:

@@ -157,6 +157,7 @@ main.main()
 """
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("moment", AWKWARD_MOMENTS)
 def test_a_signal_at_an_awkward_moment_gives_a_document(moment: str, tmp_path: Path) -> None:
@@ -177,6 +178,7 @@ def test_doctor_interrupted(emucoll: Commands) -> None:
     assert (ended.exit_code, ended.document["schema"]) == (130, "emucoll.doctor/1")
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("heard", [True, False])
 def test_interrupted_when_a_run_is_over_what_it_is_part_of_ends(

@@ -120,6 +120,7 @@ def test_other_commands(
         assert running.end().exit_code == 130
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("options", "late", "waiting"),

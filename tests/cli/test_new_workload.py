@@ -66,7 +66,7 @@ def test_doctor_examines_it(with_toy: Callable[..., Ended]) -> None:
     assert b"The costs can be read." in with_toy("doctor", "-np", 1000, *TOY).out
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_sweep_finds_its_growth(with_toy: Callable[..., Ended], top: Path) -> None:
     write(top, {"start.cost": "2 n^2\n"})
     laws = with_toy("sweep", "-np", "8..128", *TOY, "--json").document["laws"]

@@ -91,7 +91,7 @@ def test_functions_classes_and_instances_get_their_names(own: ModuleType) -> Non
     ]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_workers_run_each_instance_with_its_own_state(own: ModuleType) -> None:
     three, five = Emucoll().runs(np=4, formation=[own.THREE, own.FIVE], allgather=own.DOUBLING)
     assert five.work.store.requests - three.work.store.requests == 4 * 2
@@ -111,6 +111,8 @@ def nested_class() -> type:
     return Nested
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("option", "make", "cause"),
     [

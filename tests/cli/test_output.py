@@ -52,6 +52,7 @@ def test_an_output_folder_that_goes_away_costs_no_result(emucoll: Commands, tmp_
     assert (ended.document["wrong"], ended.document["allgathers"][0]["transfers"]) == (0, 240)
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(("flags", "code"), [([], 0), (["--inject", "rank=1:corrupt=first"], 1)])
 def test_a_reader_may_close_the_pipe_early(emucoll: Commands, flags: list[str], code: int) -> None:
@@ -64,7 +65,7 @@ def test_a_reader_may_close_the_pipe_early(emucoll: Commands, flags: list[str], 
     assert "Exception" not in ended.err
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_run_works_with_closed_standard_streams(emucoll: Commands, tmp_path: Path) -> None:
     """No socket takes the number of a closed stream, so no peer gets what is printed."""
     for count, descriptors in enumerate([(1,), (0, 1, 2)]):
@@ -105,7 +106,7 @@ def test_pids_of_every_process_are_published(emucoll: Commands, tmp_path: Path) 
     assert kept["workers"] == [pids[f"worker {index}"] for index in range(3)]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_what_a_users_module_prints_is_not_in_the_document(
     emucoll: Commands, tmp_path: Path
 ) -> None:

@@ -31,7 +31,7 @@ def test_the_formation_of_the_guide_runs_as_shown(emucoll: Commands, tmp_path: P
         assert {"bootstrap.get_key", "bootstrap.connect", "bootstrap.accept"} <= names
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_phases_of_ones_own_are_in_the_bootstrap(emucoll: Commands, tmp_path: Path) -> None:
     """Whatever they are called: else they would count twice."""
     (tmp_path / "greets.py").write_text(
@@ -51,7 +51,7 @@ def test_phases_of_ones_own_are_in_the_bootstrap(emucoll: Commands, tmp_path: Pa
     assert sum(own) == pytest.approx(document["mean_total_s"])
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_schedule_of_the_manual_as_shown(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "my_schedules.py").write_text(file_in("topics/algorithms.md", "bare_ring.py"))
     flags = ("--allgather", "my_schedules:RING_BARE", "--record-bytes", 120, "--workers", 2)
@@ -96,7 +96,7 @@ class Nothing(Formation):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_incomplete_schedule_is_reported(emucoll: Commands, tmp_path: Path) -> None:
     """What verification could not see: every byte is as the formulas promise."""
     (tmp_path / "unsound.py").write_text(UNSOUND)
@@ -113,7 +113,7 @@ def test_an_incomplete_schedule_is_reported(emucoll: Commands, tmp_path: Path) -
     assert "unsound.py:12: KeyError: 0" in refused.error["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_formation_that_returns_no_ring(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "unsound.py").write_text(UNSOUND)
     failed = emucoll("run", "-np", 4, "--formation", "unsound:Nothing", "--json", cwd=tmp_path)
@@ -252,7 +252,7 @@ def test_a_formation_that_is_given_as_an_allgather_gets_the_right_option() -> No
         find_allgather("emucoll.formation.tcpstore:TcpStoreRing")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_one_that_raises_is_named_with_its_line(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(MINE)
     ended = emucoll("run", "-np", 4, "--formation", "mine:Raises", "--json", cwd=tmp_path)
@@ -276,7 +276,7 @@ def test_a_forgotten_await_ends_the_run_at_once(
     assert f"mine.py:{line}" in ended.error["evidence"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_ring_that_is_wired_wrongly_is_no_fault_of_the_data(
     emucoll: Commands, tmp_path: Path
 ) -> None:

@@ -62,6 +62,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("function", ["correct", "one_too_many"])
 @pytest.mark.parametrize("world", ["virtual", pytest.param("one worker", marks=pytest.mark.full)])
 def test_the_answer_is_that_of_a_process_for_each_rank(
@@ -120,6 +121,7 @@ def test_a_run_with_an_invariant_has_copies_too(emucoll: Commands, folder: Path)
     assert emucoll("run", *flags, cwd=folder).exit_code == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(4))
 def test_simulated_ranks_make_the_calls_of_fresh_interpreters(seed: int, tmp_path: Path) -> None:
     assert own_state.has_same_calls(str(seed), tmp_path) == {"same calls": True}
@@ -176,6 +178,7 @@ class Ring(TcpStoreRing):
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [
@@ -220,6 +223,7 @@ def test_a_profile_has_the_memory_of_the_import(emucoll: Commands, tmp_path: Pat
     assert memory["per_rank_at_target"] == pytest.approx(20 * 2**20, rel=0.01)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("option", "rest"),
     [
@@ -237,6 +241,7 @@ def test_a_profile_has_the_time_of_the_import(
     assert [finding["resource"] for finding in found] == ["cpu"]
 
 
+@pytest.mark.full
 def test_a_shared_import_takes_time_only_with_charge_cpu(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(f"print(sum(range(20_000_000)))\n{PROGRAM}")
     (tmp_path / "quick.py").write_text(f"print(0)\n{PROGRAM}")
@@ -290,6 +295,7 @@ def test_a_formation_that_starts_a_thread_is_undecided(emucoll: Commands, tmp_pa
     assert ended.exit_code == 4 and "a thread at mine.py:13" in ended.error["what"]
 
 
+@pytest.mark.full
 def test_copies_that_exceed_the_memory_are_undecided(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(f"ROUTES = b'1' * 2**24\n{STATE}{PROGRAM}")
     flags = "-np", 64, "--world", "virtual", "--program", "mine:main", "--json"

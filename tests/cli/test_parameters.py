@@ -67,6 +67,7 @@ def test_a_name_keeps_the_value_and_its_type(value: object) -> None:
     assert not set(name) & set(", '")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("module", ["tuned", "copied"])
 @pytest.mark.parametrize("world", ["virtual", pytest.param("loopback", marks=pytest.mark.ci)])
 def test_every_kind_of_design_gets_its_keyword(
@@ -88,6 +89,8 @@ def test_values_are_read_as_people_type_them(emucoll: Commands, folder: Path) ->
     assert ended.exit_code == 0
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -115,7 +118,7 @@ def test_mistakes_are_refused(emucoll: Commands, folder: Path, words: str, messa
     assert message in ended.error["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_sweep_ranks_the_values_and_resumes(emucoll: Commands, folder: Path) -> None:
     sweep = "sweep", "-np", 8, *VIRTUAL, "--allgather", "tuned:kbruck,bruck", "--out", "o", "--json"
     emucoll(*sweep, "--no-project", "--param", "radix=4", cwd=folder)
@@ -127,6 +130,7 @@ def test_a_sweep_ranks_the_values_and_resumes(emucoll: Commands, folder: Path) -
     assert all(name in (folder / "o/sweep.html").read_text() for name in names)
 
 
+@pytest.mark.full
 def test_python_takes_a_dictionary(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(folder)
     monkeypatch.syspath_prepend(folder)
@@ -157,7 +161,7 @@ exact = ["requests"]
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_check_gives_the_value_to_both_sides(emucoll: Commands, folder: Path) -> None:
     commit(folder, {"check.toml": CHECK_FILE})
     check = "check", "check.toml", "--base", "main", "--json"
@@ -170,7 +174,7 @@ def test_a_check_gives_the_value_to_both_sides(emucoll: Commands, folder: Path) 
     assert "emucoll sweep" in emucoll(*check, cwd=folder).error["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_base_without_the_parameter_decides_nothing(emucoll: Commands, folder: Path) -> None:
     commit(folder, {"tuned.py": DESIGNS.replace(", keys=1", "").replace("range(keys)", "[0]")})
     write(folder, {"tuned.py": DESIGNS})

@@ -11,7 +11,7 @@ from tests.cli.in_process import in_process, refusal
 from tests.documented import file_in
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_plan_of_the_docs_as_shown(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "my_plans.py").write_text(file_in("topics/plans.md", "my_plan.py"))
     flags = ("--plan", "my_plans:MINE", "--workers", 2, "--ranks-per-host", 4, "--json")
@@ -113,6 +113,8 @@ TAKEN = plan(Gather("bootstrap.create", ALLGATHERS["ring"], 8))
 """
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "why"),
     [

@@ -88,7 +88,7 @@ def test_warnings_are_shown_but_are_no_errors_and_ctrl_c_stops_pytest(tmp_path: 
     assert "test_ignores" not in summary
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_every_real_file_that_has_changed_is_named(tmp_path: Path) -> None:
     data = {f"data/{number}.txt": "old" for number in range(50)}
     test = "def test_train(emucoll):\n    emucoll.run(np=2, script='train.py')\n"
@@ -115,7 +115,7 @@ def test_resumes(emucoll, capsys, attempt):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_changes_to_files_last_until_the_end_of_a_test(tmp_path: Path) -> None:
     write(tmp_path / "job", {"counting.py": COUNTING, "test_counting.py": COUNTING_TESTS})
     done = run_pytest(tmp_path / "job")

@@ -177,6 +177,8 @@ def cases(hows: tuple[str, ...], commands: tuple[str, ...] = tuple(COMMANDS)) ->
     return found
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(("command", "kind", "how"), cases(tuple(PREFIXES)))
 def test_no_command_changes_the_folder(command: str, kind: str, how: str, tmp_path: Path) -> None:
     job = Job(tmp_path, how)
@@ -189,6 +191,8 @@ def test_no_command_changes_the_folder(command: str, kind: str, how: str, tmp_pa
     assert len(list(job.state.rglob("step_100.pt"))) == is_kept
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("command", "kind", "how"),
     cases(("namespace", "landlock"), ("run", "simulate", "sweep", "profile", "check", "fuzz")),
@@ -253,7 +257,7 @@ COUNTING = """
 """
 
 
-@ci
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["namespace", "landlock"])
 def test_only_a_run_goes_on_from_the_changes_of_the_last_one(how: str, tmp_path: Path) -> None:
     job, run = Job(tmp_path, how), ("run", "-np", 2, "--program", "counting:main")
@@ -282,8 +286,7 @@ MEETING = """
 """
 
 
-@ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize("how", PREFIXES)
 @pytest.mark.parametrize(
     "command",
@@ -323,6 +326,7 @@ LATE_CHANGES = """
 """
 
 
+@pytest.mark.sampled
 @ci
 @pytest.mark.parametrize("how", ["namespace", "landlock"])
 @pytest.mark.parametrize("world", ["virtual", "loopback"])
@@ -332,6 +336,7 @@ def test_finalizers_and_exit_handlers_change_nothing(world: str, how: str, tmp_p
     assert job.command("run", "-np", 1, "--program", "late:main", "--world", world).exit_code == 0
 
 
+@pytest.mark.sampled
 @ci
 @pytest.mark.parametrize(
     "prepare",
@@ -361,7 +366,7 @@ LOGGING = """
 """
 
 
-@ci
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["namespace", "landlock"])
 @pytest.mark.parametrize("world", ["virtual", "loopback"])
 def test_a_run_keeps_the_log_that_an_import_has_opened(
@@ -396,6 +401,7 @@ IMPORTS_OF_RANKS = """
 """
 
 
+@pytest.mark.sampled
 @ci
 @pytest.mark.parametrize("how", PREFIXES)
 @pytest.mark.parametrize("world", ["virtual", "loopback"])
@@ -417,6 +423,7 @@ def test_ranks_leave_the_files_that_real_processes_do(world: str, how: str, tmp_
     assert lines_in(kept) == lines_in(real)
 
 
+@pytest.mark.sampled
 @ci
 @pytest.mark.parametrize("nranks", [4, 512])
 def test_a_simulated_allgather_changes_its_files_once(nranks: int, tmp_path: Path) -> None:
@@ -436,6 +443,7 @@ def test_ranks_that_together_open_too_many_files_are_not_blamed(tmp_path: Path) 
     assert ended.exit_code == 4 and "limit on open files" in ended.error["cause"]
 
 
+@pytest.mark.sampled
 @ci
 @pytest.mark.parametrize("how", ["namespace", "landlock"])
 def test_a_direct_folder_is_changed_for_real(how: str, tmp_path: Path) -> None:
@@ -448,6 +456,7 @@ def test_a_direct_folder_is_changed_for_real(how: str, tmp_path: Path) -> None:
     assert sorted(os.listdir(job.folder / "out")) == ["native", "python"]
 
 
+@pytest.mark.sampled
 @ci
 @pytest.mark.parametrize(
     ("code", "exit_code"),
@@ -496,7 +505,7 @@ def test_a_full_disk_is_neither_a_pass_nor_a_failure_and_gets_its_room_back(
     assert "whose disk is full" in ended.out.decode()
 
 
-@ci
+@pytest.mark.full
 def test_unconfined_code_is_announced_before_it_is_imported(tmp_path: Path) -> None:
     job = Job(tmp_path)
     job.variables["EMUCOLL_CONFINE"] = "off"

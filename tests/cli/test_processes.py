@@ -55,7 +55,7 @@ log.write("buffered")
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_file_that_a_users_module_never_closes_is_written(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -97,7 +97,7 @@ def has(pid: int, file: Path) -> bool:
     return any(os.path.realpath(each) == str(file) for each in folder.iterdir())
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_where_there_are_threads_a_run_starts_an_interpreter(emucoll: Commands) -> None:
     """A fork would not take them along."""
     with emucoll.start("run", "-np", 4, "--json", env={"OPENBLAS_NUM_THREADS": "2"}) as running:

@@ -26,7 +26,7 @@ def warnings_of(document: dict[str, Any]) -> dict[str, str]:
     return {warning["code"]: warning["text"] for warning in document["warnings"]}
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_endless_loop_in_large_jobs_is_undecided(emucoll: Commands, tmp_path: Path) -> None:
     source = "def main(store, rank, n):\n    while n > 32 and rank == 3: pass\n"
     (tmp_path / "endless.py").write_text(source)

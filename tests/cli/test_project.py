@@ -179,6 +179,7 @@ def test_a_comparison_of_rings_is_explained(allgathers: str, expected: list[str]
     assert [reason for reason in reasons if reason in text] == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("within_us", [15, 50])
 def test_the_explanation_of_the_rings_gives_their_times(within_us: int) -> None:

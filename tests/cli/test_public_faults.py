@@ -42,6 +42,7 @@ def test_interrupted_system_calls_are_retried(emucoll: Commands) -> None:
     assert document["work"]["ranks"]["retries"] == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(("n", "host"), [(15, 8), (15, 7), (17, 8), (9, 8)])
 @pytest.mark.parametrize(

@@ -82,6 +82,8 @@ def test_the_costs_of_a_machine_count(theirs: Path) -> None:
     assert host.seconds("cpu.connect") == parse_time(stands_there)
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("command", "says"),
     [
@@ -110,7 +112,7 @@ def test_a_command_on_what_was_kept(
     assert {file: file.stat().st_mtime_ns for file in before} == stood, "it was run again"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     "program",
     [

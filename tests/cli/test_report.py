@@ -121,6 +121,7 @@ def test_a_run_that_failed(emucoll: Commands, tmp_path: Path) -> None:
     assert "rank 3" in (out / "report.html").read_text()
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("arguments", "says"),

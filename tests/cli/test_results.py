@@ -145,6 +145,7 @@ def test_doctor_has_the_keys_of_the_contract() -> None:
     assert decode(ended.out, DoctorResult).kind == "projected"
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("n", "formation", "allgather", "size"),
@@ -209,7 +210,7 @@ def test_what_several_roots_did_is_one_sum(emucoll: Commands, n: int, roots: int
     assert f" and {count} roots." in " ".join(table.replace("#", "").split())
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_asyncio_replaces_a_missing_uvloop(emucoll: Commands, tmp_path: Path) -> None:
     (tmp_path / "uvloop.py").write_text("raise ImportError('not installed')\n")
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
@@ -220,7 +221,7 @@ def test_asyncio_replaces_a_missing_uvloop(emucoll: Commands, tmp_path: Path) ->
     assert doctor.document["environment"]["loop"] == "asyncio"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_two_runs_at_once_do_not_disturb_each_other(emucoll: Commands) -> None:
     flags = ("-np", 256, "--record-bytes", 64, "--json")
     with (

@@ -40,8 +40,7 @@ async def star(comm):
 """
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize(
     "design", ["--program own:main", "--formation own:Ordered", "--allgather own:star"]
 )
@@ -73,6 +72,7 @@ def test_a_check_passes_at_the_target_and_says_what_was_shared(
     assert ended.exit_code == 0 and "shared the result of own.py:11" in words
 
 
+@pytest.mark.full
 def test_a_run_gives_the_same_result_as_one_in_which_nothing_is_shared(tmp_path: Path) -> None:
     (tmp_path / "sharing.py").write_text(OWN)
     (tmp_path / "not_sharing.py").write_text(

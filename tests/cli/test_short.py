@@ -35,7 +35,7 @@ def test_the_first_run_has_no_warning_and_no_process_ids(nranks: int) -> None:
     assert len(screen.text.strip().splitlines()) <= 8
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_verdict_says_that_only_some_steps_ran(emucoll: Commands) -> None:
     answer = answer_of(emucoll, "run", "-np", 16, "--steps", 3, "--start-window", 3, "--workers", 2)
     assert "only 3 of the AllGather's 15 steps" in answer["OK"] and "48 blocks" in answer["OK"]

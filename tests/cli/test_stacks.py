@@ -20,6 +20,7 @@ def planted(name: str, nranks: int) -> tuple[object, ...]:
     return ("run", "-np", nranks, "--formation", f"tests.planted.deadlocks:{name}")
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_a_wrong_parent_in_a_tree_is_shown_as_a_cycle(
@@ -43,7 +44,7 @@ def test_a_wrong_parent_in_a_tree_is_shown_as_a_cycle(
     assert stacks["variables"]["5"]["parent"] == "47"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @in_both_worlds
 def test_a_late_child_is_no_deadlock(emucoll: Commands, world: tuple[object, ...]) -> None:
     error = emucoll(*planted("LateChild", 3), *world, "--json").error
@@ -59,7 +60,7 @@ def test_a_cycle_of_keys_is_told_as_a_guess(emucoll: Commands) -> None:
     assert all(line.startswith(b"#") for line in ended.out.splitlines())
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @in_both_worlds
 def test_tasks_of_a_rank_are_followed(emucoll: Commands, world: tuple[object, ...]) -> None:
     error = emucoll(*planted("InTasks", 6), *world, "--json").error
@@ -82,6 +83,7 @@ def test_a_running_command_answers_and_goes_on(emucoll: Commands) -> None:
     assert (ended.exit_code, ended.document["schema"]) == (2, "emucoll.stacks/1")
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("world", [(), VIRTUAL], ids=["loopback", "virtual"])
 def test_a_rank_that_blocks_its_worker(emucoll: Commands, world: tuple[object, ...]) -> None:

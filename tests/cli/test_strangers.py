@@ -89,8 +89,7 @@ def scan_tcpstore(running: Running, scanner: Scanner) -> None:
         scanner.visit(running, {"controller": 1, "store": 1, "worker 0": 64})
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize(
     "manner",
     [
@@ -199,7 +198,7 @@ def hello(token: str, process: str) -> bytes:
     return m.encode(m.Hello(protocol=m.PROTOCOL, token=token, process=process, host="x", loop="y"))
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_controller_ignores_clients_without_the_token(
     emucoll: Commands, tmp_path: Path
 ) -> None:
@@ -232,7 +231,7 @@ def test_the_controller_ignores_clients_without_the_token(
     assert f"ignored {len(frames)} messages" in ended.warnings["controller-strangers"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_token_is_not_visible_to_other_processes(emucoll: Commands, tmp_path: Path) -> None:
     with waiting_run(emucoll, tmp_path) as (running, _):
         for pid in running.processes():

@@ -33,6 +33,7 @@ def swept(emucoll_once: Commands, tmp_path_factory: pytest.TempPathFactory) -> t
     return emucoll_once("sweep", *GRID, "--out", out, "--json"), out
 
 
+@pytest.mark.full
 def test_every_combination_is_run_and_found_again(swept: tuple[Ended, Path]) -> None:
     told, out = swept
     assert told.exit_code == 0
@@ -57,6 +58,7 @@ def test_every_combination_is_run_and_found_again(swept: tuple[Ended, Path]) -> 
     )
 
 
+@pytest.mark.full
 def test_formations_and_plans_share_a_table_before_that_of_programs(tmp_path: Path) -> None:
     runs = '[[runs]]\nnp = [4, 2]\nworld = "virtual"\ncluster = "ethernet-64"\n{}\n'
     program = "tests.planted.startups:neighbour"
@@ -69,7 +71,7 @@ def test_formations_and_plans_share_a_table_before_that_of_programs(tmp_path: Pa
     assert any(line.startswith("# OK ") for line in lines)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_more_sizes(emucoll: Commands, tmp_path: Path) -> None:
     """A result is of what its command names, and says what else is kept."""
     flags = "--allgather", "ring", "--out", tmp_path / "kept", "--resume", "--json"
@@ -135,7 +137,7 @@ def test_a_killed_sweep_resumes(emucoll: Commands, tmp_path: Path, repeat: int) 
     assert listed["of"] == count
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_interrupted_it_says_how_to_go_on(emucoll: Commands, tmp_path: Path) -> None:
     out = tmp_path / "kept"
     with emucoll.start("sweep", *GRID, "--repeat", 100, "--out", out, "--json") as running:

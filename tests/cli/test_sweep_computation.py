@@ -74,7 +74,7 @@ def rank_programs(emucoll: Commands, folder: Path, programs: str, budget: str) -
     return emucoll("sweep", *flags, "--program", programs, cwd=folder).document["ranking"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_program_with_fewer_requests_loses_by_its_computation(
     emucoll: Commands, tmp_path: Path
 ) -> None:

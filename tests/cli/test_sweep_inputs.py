@@ -110,7 +110,7 @@ def test_every_module_of_a_program_counts(emucoll: Commands, project: Path) -> N
     assert [name for name in edited if name not in refused.error["what"]] == []
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("option", "file"),
     [
@@ -187,7 +187,7 @@ def test_an_edit_stops_a_running_sweep(project: Path) -> None:
     assert len(list(project.glob("kept/runs/*/result.json"))) == 1
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     "release", [pytest.param("98e21c2", marks=pytest.mark.ci), "de2dbb6", "6568c48"]
 )

@@ -102,7 +102,7 @@ def sweep_rings(folder: Path, **options: Any) -> SweepResult:
     return api.sweep(specs, folder, **options)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_ranking_is_that_of_full_simulations_at_the_target(tmp_path: Path) -> None:
     document = in_process("sweep", *GRID, *QUICK_STORE, "--json", cwd=tmp_path).document
     simulated = {}
@@ -128,7 +128,7 @@ def test_the_ranking_is_that_of_full_simulations_at_the_target(tmp_path: Path) -
     assert len(figures) == 6
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_each_record_size_gets_a_decision_a_table_and_bars_with_parts(tmp_path: Path) -> None:
     flags = "--formation", "tcpstore,host-leaders", "--record-bytes", "28,64", "--target", 512
     sweep = "sweep", "-np", 8, "--world", "virtual", *flags, "--allgather"
@@ -312,7 +312,7 @@ def test_a_run_explains_a_second_connection_to_the_store(formation: str) -> None
     assert (connections, is_explained) == ((8, False) if formation == "tcpstore" else (16, True))
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_programs_are_ranked_at_the_target_and_leave_no_files(
     emucoll: Commands, tmp_path: Path
 ) -> None:

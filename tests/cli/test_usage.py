@@ -144,6 +144,7 @@ def test_a_limit_too_small_for_even_one_rank(emucoll: Commands) -> None:
     assert "not even one rank fits" in refused.error["evidence"]
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("n", [400_000, 2_147_483_647])
 def test_huge_numbers_are_refused_by_arithmetic(emucoll: Commands, n: int) -> None:

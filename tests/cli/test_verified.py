@@ -91,6 +91,8 @@ def test_the_key_is_preferred_to_the_wrong_ring(emucoll: Commands, tmp_path: Pat
     assert [failure["location"] for failure in ended.document["fails"]] == [line_with("short")]
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(("name", "comment"), [("misses_key", "missing"), ("is_late", "expires")])
 def test_the_line_of_a_barriers_timeout(
     emucoll: Commands, tmp_path: Path, name: str, comment: str

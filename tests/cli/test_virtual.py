@@ -26,6 +26,7 @@ def groups_without_times(document: dict[str, Any]) -> list[dict[str, Any]]:
     return [{**group, "seconds": None} for group in document["groups"]]
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "flags",

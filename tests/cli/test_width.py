@@ -101,6 +101,7 @@ def assert_fits(screen: Screen) -> None:
     assert [line for line in too_long if len(words_of(line)) > 1] == []
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "arguments", [*QUICK, *(pytest.param(line, marks=pytest.mark.full) for line in BROAD)]

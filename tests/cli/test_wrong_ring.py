@@ -94,6 +94,7 @@ def form(emucoll: Commands, folder: Path, name: str, *flags: object, n: int = 12
     return emucoll("run", "-np", n, *alone, *flags, "--json", cwd=folder)
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_two_closed_rings(emucoll: Commands, tmp_path: Path, world: tuple[object, ...]) -> None:
@@ -115,8 +116,7 @@ def test_a_hang_names_the_wrong_connection(
     assert {error["rank"], error["peer"]} == {2, 9}
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @in_both_worlds
 @pytest.mark.parametrize(
     ("name", "finding"),
@@ -134,7 +134,7 @@ def test_other_mistakes(
     assert finding in error["what"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("n", [1, 2, 3])
 @pytest.mark.parametrize("world", [VIRTUAL, ()], ids=["virtual", "sockets"])
 def test_the_smallest_rings_are_right(

@@ -80,6 +80,7 @@ def hosts_of(document: dict[str, Any]) -> list[str]:
     return [host["name"] for host in document["hosts"] if host["ranks"]]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("formation", "nranks"), JOBS)
 def test_several_hosts_do_the_same_work_as_one(
     emucoll: Commands, lab: Lab, slurm: dict[str, str], formation: str, nranks: int

@@ -131,6 +131,7 @@ async def test_recv_some_gives_one_byte_to_the_limit(world: World, limit: int) -
 # Far more than the buffers ----------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("driven", [False, True])
 async def test_both_sides_send_first_and_then_receive(world: World, driven: bool) -> None:
@@ -173,6 +174,7 @@ async def test_send_suspends_above_the_bound_and_resumes(world: World) -> None:
     assert sent == received == 32 * MIB
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 async def test_send_below_the_bound_never_suspends(world: World) -> None:
     near, far, *_ = await connected(world)

@@ -127,6 +127,7 @@ def fills_up(world: World) -> None:
         pytest.skip("its listeners take connections when they come")
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 async def test_a_connect_that_waits_is_let_in(world: World) -> None:
     fills_up(world)

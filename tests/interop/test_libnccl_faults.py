@@ -30,6 +30,7 @@ def emucoll(tmp_path: Path) -> Commands:
     return Commands(tmp_path)
 
 
+@pytest.mark.full
 def test_it_forms_the_ring(emucoll: Commands, root: tuple[object, ...]) -> None:
     ended = emucoll("run", "-np", 33, *root, "--json")
     assert (ended.exit_code, ended.document["wrong"]) == (0, 0)

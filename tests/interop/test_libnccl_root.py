@@ -169,6 +169,7 @@ def is_quiet(server: socket.socket) -> bool:
     return False
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("nroots", [1, 3])
 def test_ranks_form_the_ring(library: Path, nroots: int) -> None:
     with real_roots(library, nroots) as (layout, ids), ExitStack() as stack:

@@ -59,6 +59,7 @@ def traffic(result: dict[str, Any], role: str = "ranks") -> tuple[int, int]:
     return result["work"][role]["bytes"], result["work"][role]["connections"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("suite", "nranks", "roots"),
     [

@@ -64,6 +64,7 @@ def test_a_wrong_allgather_fails_with_its_rank(run: Runs, fault: str, nranks: in
     assert ended.error["rank"] == max(nranks, 64) - 3
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [(), ("--allgather", "none")])
 def test_several_closed_rings_fail_with_a_rank(run: Runs, options: tuple[str, ...]) -> None:
     assert run("pods", 96, *options).document["library"]["bootstrap"]["is_ring_verified"]
@@ -97,6 +98,7 @@ def test_a_rank_of_16_bits_fails_only_above_65536(run: Runs) -> None:
     assert error["rank"] is not None
 
 
+@pytest.mark.full
 def test_sockets_and_clocks_behave_as_on_linux(run: Runs, tmp_path: Path) -> None:
     program = tmp_path / "probes"
     compile_it = "cc", "-DAS_PROGRAM", "-pthread", SOURCES / "socket_probes.c", "-o", program

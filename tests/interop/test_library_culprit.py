@@ -128,6 +128,7 @@ def test_a_long_sleep_is_not_a_hang(emucoll: Commands, tmp_path: Path) -> None:
         assert running.end(500).exit_code == 0
 
 
+@pytest.mark.full
 def test_a_longer_check_in_is_answered(emucoll: Commands, tmp_path: Path) -> None:
     env = {"LD_PRELOAD": str(compile_shared(LONGER_CHECK_IN, tmp_path / "longer.so"))}
     command = "run", "--library", debian_nccl(), *ONE_REAL, "--json"
@@ -153,7 +154,7 @@ def test_counts_of_another_protocol_are_left_out(emucoll: Commands, tmp_path: Pa
     assert {"other-framing", "other-allgathers"} <= ended.warnings.keys()
 
 
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("sizes", "warning"), [("99", "other-framing"), ("16, 32, 64", "other-allgathers")]
 )

@@ -30,6 +30,7 @@ int ncclRecv(void *data, long count, int type, int peer, void *comm, void *strea
 """
 
 
+@pytest.mark.full
 def test_the_ranks_connect_without_changing_the_figures(emucoll: Commands, tmp_path: Path) -> None:
     plain = emucoll("run", "--library", debian_nccl(), *JOB)
     used = emucoll("run", "--library", debian_nccl(), *JOB, "--exercise", "--out", tmp_path / "out")

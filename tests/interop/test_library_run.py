@@ -46,6 +46,7 @@ def log_of(out: Path, rank: int) -> str:
     return (out / "nccl-logs" / f"rank-{rank}.log").read_text()
 
 
+@pytest.mark.full
 def test_sixteen_real_ranks(emucoll: Commands, tmp_path: Path) -> None:
     result = run(emucoll, "-np", 16, "--out", tmp_path / "out")
     library = result["library"]

@@ -38,6 +38,7 @@ SCRIPT = """
 COMMANDS = {"run": (), "check": ("--base", "main"), "ft fuzz": ()}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("command", "confine"),
     [

@@ -147,6 +147,7 @@ def test_a_guessed_message_does_not_keep_what_the_buffer_held(tmp_path: Path) ->
     assert Scripts(tmp_path).run(body, "--real-ranks", 9, np=16).document["error"] is None
 
 
+@pytest.mark.full
 def test_a_jagged_tensor_has_its_gradient_after_a_rendezvous_with_a_host(tmp_path: Path) -> None:
     """The gradient of the sum of 20 doubled values is 40. PyTorch ignores the URL's host."""
     body = """

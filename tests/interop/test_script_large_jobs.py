@@ -72,6 +72,7 @@ def test_ranks_take_turns_under_a_lock_that_they_share(tmp_path: Path) -> None:
     assert phases["turns"] >= 1023 + 1023 + 7
 
 
+@pytest.mark.full
 def test_the_programs_that_all_ranks_start_are_counted_by_line(tmp_path: Path) -> None:
     body = """
         import ctypes.util, subprocess

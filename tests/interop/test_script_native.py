@@ -123,6 +123,7 @@ def test_confined_native_code_does_what_it_would_and_harms_nothing(
     assert printed(ended) == job.printed_without_emucoll()
 
 
+@pytest.mark.full
 def test_pytorchs_writers_use_the_layer_without_a_namespace(tmp_path: Path) -> None:
     job = Job(tmp_path, "forbidden")
     ended = job.run(WRITERS)
@@ -184,6 +185,7 @@ UNCOVERED = (
 """The kernel stacks at most two overlays, so it refuses a third on `two`. `a` is read-only."""
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("body", "exit_code"),
     [

@@ -29,6 +29,7 @@ def digests(folder: Path) -> dict[str, str]:
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
+@pytest.mark.full
 def test_the_files_of_all_ranks_are_counted_by_line(tmp_path: Path) -> None:
     body = """
         if rank == 0: open("weights", "wb").write(bytes(1_000_000))

@@ -193,6 +193,7 @@ def test_default_gates_judge_megatrons_gather_of_the_common_state(
         assert "all_gather_object" in next_line
 
 
+@pytest.mark.full
 def test_a_check_counts_the_communicators_that_a_change_adds(tmp_path: Path) -> None:
     """Groups of gloo get no communicator."""
     scripts = Scripts(tmp_path)

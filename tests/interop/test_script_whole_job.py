@@ -46,6 +46,7 @@ def test_a_folder_that_all_ranks_create_fails_but_not_a_file_that_they_read(tmp_
     }
 
 
+@pytest.mark.full
 def test_calls_that_move_from_one_rank_to_all_fail_at_their_line(tmp_path: Path) -> None:
     looks = "for step in range(6): rank == 0 and os.path.exists(f'out/step-{step}.ckpt')\n"
     gates = failed_gates(tmp_path, looks, looks.replace("rank == 0 and ", ""), "-np", 64)

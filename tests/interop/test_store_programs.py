@@ -51,6 +51,7 @@ def calls_of(calls: list[dict[str, Any]], operation: str, count: str = "calls") 
     return sum(call[count] for call in calls if call["operation"] == operation)
 
 
+@pytest.mark.full
 def test_the_cases_reach_pytorchs_store(session: Session) -> None:
     """A mistake in a case would raise the same exception on both sides."""
     raised = {text.split()[1] for text in session["real"].values() if text.startswith("raises")}

@@ -97,6 +97,7 @@ def run_torch(
     return done.stdout
 
 
+@pytest.mark.full
 def test_pytorchs_client_on_our_store(torch_path: dict[str, str]) -> None:
     with serve_store() as (address, store):
         said = run_torch(CLIENT, torch_path, address.host, address.port)

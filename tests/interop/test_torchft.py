@@ -92,6 +92,7 @@ async def beat(client: GrpcClient, replica: str) -> None:
         await asyncio.sleep(HEARTBEAT_S)
 
 
+@pytest.mark.full
 def test_a_view_of_three_and_a_death(coordinator: TorchftProcess) -> None:
     members = [
         QuorumMember(name, f"http://{name}:1", f"{name}:2", 7, 2, data="{}", commit_failures=0)
@@ -179,6 +180,7 @@ def test_a_manager_needs_a_lighthouse(torchft: str) -> None:
     run(main)
 
 
+@pytest.mark.sampled
 def test_managers(torchft: str, coordinator: TorchftProcess) -> None:
     """Two replicas of two ranks, one of them five steps behind."""
     at = coordinator.address

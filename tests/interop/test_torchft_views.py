@@ -262,6 +262,7 @@ def training(join_timeout_s: float) -> Script:
     return Script(script, 3.0, limits)
 
 
+@pytest.mark.full
 def test_training(torchft: str) -> None:
     """Each replica asks again after each step."""
     # The steps keep their length, so enough of them fit into the script on a busy machine too.

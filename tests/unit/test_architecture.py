@@ -29,6 +29,7 @@ def test_loaded_worker_is_light(repository: Path, module: str) -> None:
     check(repository, sys.executable, "-c", code)
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("command", ["run", "sweep", "calibrate", "validate", "profile"])
 def test_commands_import_no_heavy_library_before_forking_workers(

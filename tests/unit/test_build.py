@@ -37,7 +37,7 @@ def assert_is_complete(wheel: Path) -> None:
     assert sorted(names) == sorted(expected)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_wheel_from_a_zip_archive(sources: Path, tmp_path: Path) -> None:
     for private in ("profiles/hosts/local.toml", "harness/__pycache__/loop.machine"):
         (sources / private).parent.mkdir()
@@ -64,7 +64,7 @@ def test_an_editable_installation_restores_the_links(sources: Path) -> None:
     ]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_only_an_editable_installation_needs_the_links(sources: Path) -> None:
     (sources / "emucoll/harness").write_text("not ours to replace")
     refused = build(sources, "editable")

@@ -110,7 +110,7 @@ def compilers_started(call: Callable[[], object]) -> int:
     return len(started)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_code_is_loaded_only_from_a_trusted_file(source: Path) -> None:
     assert [compilers_started(lambda: called(7)) for _ in range(2)] == [1, 0]
     for file in kept(source.parent):
@@ -118,7 +118,7 @@ def test_code_is_loaded_only_from_a_trusted_file(source: Path) -> None:
     assert compilers_started(lambda: called(7)) == 1
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_change_in_another_module_that_the_loop_calls_is_noticed(source: Path) -> None:
     source.write_text("from parts import part\n" + MODULE.replace("+ number", "+ part(number)"))
     for body, added in (("number", 7), ("2 * number", 14)):

@@ -41,6 +41,8 @@ def random_part(rng: random.Random) -> range | list[int]:
     return rng.choice([blocks, blocks, blocks[::-1], list(blocks)])
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_chains_of_operations_with_steps_agree_with_sets(seed: int) -> None:
     rng = random.Random(seed)

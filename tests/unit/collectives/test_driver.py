@@ -195,7 +195,7 @@ class RecordingPipe(Pipe):
         return super().send(data, messages)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     "schedule", [RING_BIDIR_HEADERLESS, RING_BIDIR_PIPELINED], ids=lambda r: r.name
 )

@@ -33,6 +33,7 @@ def assert_each_block_arrives_once(script: Script) -> None:
         assert sorted(have) == list(range(n))
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("function", "ranks_per_host"),
@@ -82,6 +83,8 @@ async def rails_of_uneven_hosts(comm: Comm) -> None:
     await passes_on_everything_far_first(comm)
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("function", "n", "ranks_per_host", "most_ranges"),
     [

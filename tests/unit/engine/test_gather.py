@@ -123,6 +123,7 @@ async def with_flip(name: str, n: int, size: int, line: Line, at: int, mode: str
         return sorted(map(repr, flipped.wrong.named)), counters.messages, counters.bytes_sent
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("name", RINGS)
 def test_every_byte_is_compared_and_named_as_in_python(name: str) -> None:
@@ -136,6 +137,7 @@ def test_every_byte_is_compared_and_named_as_in_python(name: str) -> None:
             assert found == [expected] * 2
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("name", RINGS)
 def test_python_goes_on_within_records_that_exceed_the_sockets(name: str) -> None:

@@ -213,7 +213,7 @@ def happen(job: Job, events: list[str]) -> None:
             job.happen(event)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @given(events=SCRIPTS, required=st.integers(1, 3))
 @settings(max_examples=300)
 def test_the_strict_policy_never_splits_a_job(events: list[str], required: int) -> None:

@@ -37,6 +37,8 @@ def assert_ok(result: api.RunResult) -> None:
     assert result.ok, "\n".join([result.error.evidence or "", *result.error.traceback])
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("program", samples.PORTABLE)
 def test_a_program_sees_what_it_sees_in_real_asyncio(program) -> None:
     asyncio.run(program(0, 1))
@@ -56,6 +58,8 @@ def test_it_sees_the_same_over_sockets(options) -> None:
     assert_ok(run(samples.all_portable, np=1, **options))
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "world",
     [VIRTUAL, SOCKETS, pytest.param(SOCKETS | {"hop_delay": "2ms"}, marks=pytest.mark.full)],
@@ -81,7 +85,7 @@ def test_each_host_has_its_own_ports(world) -> None:
     assert_ok(run(samples.a_port_on_each_host, np=6, ranks_per_host=2, **world))
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_example_forms_a_ring_and_replays(repository, monkeypatch) -> None:
     monkeypatch.chdir(repository / "examples")
     spec = api.spec(np=33, program="asyncio_rendezvous:main", start_skew="uniform:1s", **VIRTUAL)
@@ -138,6 +142,7 @@ def test_a_rank_that_exits_closes_its_connections() -> None:
     assert "program-exited" in warnings_of(run(samples.server_exits, np=2, **VIRTUAL))
 
 
+@pytest.mark.full
 def test_a_coordinators_worker_has_a_descriptor_for_every_rank() -> None:
     spec = api.spec(np=10_000, program=f"{samples.__name__}:late_echo")
     machine = replace(read_machine(), nofile_hard=20_000, cores_online=2)
@@ -154,11 +159,13 @@ def test_an_answer_leaves_after_the_cpu_time_before_it() -> None:
     assert wait_s(free) < 0.02 <= min(wait_s(charged), free.program.cpu_s)
 
 
+@pytest.mark.full
 def test_tasks_that_are_left_end_quietly(capfd) -> None:
     assert_ok(run(samples.leaves_tasks, **VIRTUAL))
     assert capfd.readouterr().err == ""
 
 
+@pytest.mark.full
 def test_a_crash_ends_the_tasks_and_servers_of_a_rank() -> None:
     result = run(samples.outlives_a_crash, np=2, inject="rank=0:crash@1.5s", **VIRTUAL)
     assert_ok(result)
@@ -176,6 +183,7 @@ def test_a_hang_is_reported_with_the_ranks_lines(world) -> None:
     }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("program", "world"),
     [
@@ -196,6 +204,8 @@ def test_an_exception_ends_the_run_with_rank_and_traceback(program, world) -> No
     assert any(f"line {line}, in raise_in_rank_2" in text for text in result.error.traceback)
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("program", "evidence"),
     [
@@ -216,6 +226,7 @@ def test_a_coroutine_that_never_waits_is_stopped(monkeypatch) -> None:
     assert error.rank == 2 and "without letting other ranks run" in error.evidence
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", samples.REFUSED)
 def test_what_is_not_emulated_is_refused_by_name(name, monkeypatch) -> None:

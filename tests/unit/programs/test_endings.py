@@ -50,8 +50,7 @@ def line_with(text: str) -> str:
     return f"ending_samples.py:{number}"
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize(
     "ending",
     [
@@ -115,6 +114,7 @@ def test_an_error_in_a_handler_fails_the_run() -> None:
     assert (result.exit_code, "TypeError" in result.error.what) == (1, True)
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("operation", "code", "left"),
@@ -130,13 +130,14 @@ def test_a_crash_comes_between_any_two_changes(operation, code, left) -> None:
     assert files_after(samples.rotates, f"rank=0:crash@{operation}:{line_with(code)}") == left
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_fault_at_a_file_makes_the_files_private() -> None:
     line = line_with('remove("db")')
     assert_ok(run(samples.rotates, f"rank=0:crash@remove:programs/{line}"))
     assert run(samples.rotates, f"rank=0:crash@remove:other/{line}").exit_code == 4
 
 
+@pytest.mark.full
 def test_libraries_and_finalizers_do_not_reach_the_real_files() -> None:
     assert files_after(samples.uses_kept_functions) in ({"model": "5\n"}, {})
     gc.collect()

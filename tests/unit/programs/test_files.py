@@ -35,8 +35,7 @@ def with_copy_file_range(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "_USE_CP_COPY_FILE_RANGE", True)
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize("way", samples.COPIES)
 @pytest.mark.parametrize(("operation", "left"), [("write", ""), ("half-write", "12")])
 def test_a_crash_tears_a_copy(way: str, operation: str, left: str, monkeypatch) -> None:

@@ -49,6 +49,7 @@ def in_cpython() -> dict[str, object]:
     return dict(map(json.loads, done.stdout.splitlines()))
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("world", "imported_by"),
@@ -97,7 +98,7 @@ MADE_AT_IMPORT = {
 }
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("name", MADE_AT_IMPORT)
 def test_what_is_made_at_import_is_each_ranks_own(name, save) -> None:
     at_import, check = MADE_AT_IMPORT[name]
@@ -134,6 +135,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", REFUSED)
 def test_what_cannot_be_equal_is_refused_by_name(name, save) -> None:
@@ -160,6 +162,7 @@ def main(store, rank, world_size):
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_the_first_host_can_bind_the_masters_address(world, save) -> None:

@@ -45,6 +45,7 @@ def warnings_of(result: api.RunResult) -> dict[str, str]:
     return {warning.code: warning.text for warning in result.warnings}
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_only_the_programs_requests_are_counted(world) -> None:
@@ -64,13 +65,14 @@ def test_only_the_programs_requests_are_counted(world) -> None:
     assert sum(outermost) == pytest.approx(result.mean_total_s)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @in_both_worlds
 def test_a_last_request_without_a_reply_is_counted(world) -> None:
     work = run(samples.ends_with_set, np=64, **world).work
     assert (work.ranks.requests, work.store.requests, work.store.bytes) == (64, 64, 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_threads_behave_as_real_ones(world) -> None:
@@ -89,6 +91,7 @@ def test_each_rank_has_its_own_global_lock() -> None:
     assert run(samples.global_lock_at_barrier, **VIRTUAL).ok
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_threads_live_until_all_ranks_have_returned(world) -> None:
@@ -101,7 +104,7 @@ def test_a_thread_that_catches_everything_does_not_hang_the_run() -> None:
     assert run(samples.never_stops, **VIRTUAL).ok
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_clocks_show_virtual_time_and_a_seed_replays() -> None:
     first, second, other = (
         run(samples.sleeps_a_minute, seed=seed, **VIRTUAL) for seed in (1, 1, 2)
@@ -111,6 +114,7 @@ def test_clocks_show_virtual_time_and_a_seed_replays() -> None:
     assert first.trace_hash == second.trace_hash != other.trace_hash
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_each_rank_has_its_own_variables_and_host(world, capfd) -> None:
@@ -151,6 +155,7 @@ def main(store, rank, world_size):
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_modules_that_ask_at_import_who_they_are(world, tmp_path, monkeypatch) -> None:
@@ -177,6 +182,7 @@ def test_arguments_subprocesses_and_their_output(capfd) -> None:
     assert not out and sorted(err.splitlines()) == ["[rank 0] bytes", "child"]
 
 
+@pytest.mark.full
 def test_nothing_stays_patched() -> None:
     def state() -> list[object]:
         return [
@@ -191,12 +197,14 @@ def test_nothing_stays_patched() -> None:
     assert state() == before
 
 
+@pytest.mark.full
 def test_cpu_time_passes_only_if_it_is_charged() -> None:
     free, charged = (run(samples.computes, charge_cpu=on, **VIRTUAL) for on in (False, True))
     assert free.total_s < 0.02 <= charged.total_s < charged.program.cpu_s  # ranks compute at once
     assert "cpu-not-charged" in warnings_of(free) and "not-replayable" in warnings_of(charged)
 
 
+@pytest.mark.full
 def test_races_show_when_cpu_time_is_charged() -> None:
     def lost_races(charge_cpu: bool) -> int:
         calls = run(samples.increments, charge_cpu=charge_cpu, **VIRTUAL).program.calls
@@ -206,13 +214,14 @@ def test_races_show_when_cpu_time_is_charged() -> None:
     assert lost_races(charge_cpu=False) == 0 and lost_races(charge_cpu=True) >= 3
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_retries_over_sockets_come_with_a_warning() -> None:
     line = line_of(samples.heartbeat_outlives_main, '"beats", 0')
     result = run(samples.heartbeat_outlives_main, workers=1)
     assert f"samples.py:{line}" in warnings_of(result)["shared-cores"]
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("function", "code", "text"),
@@ -226,6 +235,7 @@ def test_warnings(function, code: str, text: str) -> None:
     assert text in warnings_of(run(function, **VIRTUAL))[code]
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_an_exception_is_reported_with_rank_and_traceback(world) -> None:
@@ -238,6 +248,7 @@ def test_an_exception_is_reported_with_rank_and_traceback(world) -> None:
     assert result.error.traceback[-1] == "KeyError: 'no such peer'"
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_text_that_is_not_utf8_is_printed_and_reported(world, capfd) -> None:
@@ -248,6 +259,7 @@ def test_text_that_is_not_utf8_is_printed_and_reported(world, capfd) -> None:
     assert r"] reading caf\udce9.bin" in capfd.readouterr().err
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("function", "rank", "evidence"),
@@ -268,6 +280,7 @@ def test_other_failures_name_the_rank(function, rank: int, evidence: str) -> Non
     assert evidence in result.error.evidence and "samples.py:" in result.error.evidence
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @in_both_worlds
 def test_a_timeout_says_where_the_other_ranks_are(world) -> None:
@@ -285,6 +298,7 @@ def test_a_deadlock_is_reported_with_its_line() -> None:
     assert place.line == line_of(samples.waits_forever, "Event()")
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("function", "texts"), [(samples.spins, ("while", "pass")), (samples.blocks_in_c, ("os.read",))]
@@ -296,6 +310,8 @@ def test_a_rank_that_never_yields_is_stopped(function, texts, monkeypatch) -> No
     assert any(f"py:{line_of(function, text)} " in result.error.evidence for text in texts)
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "text"),
     [

@@ -28,7 +28,7 @@ def assert_ok(result: api.RunResult) -> None:
     assert result.ok, result.error
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("fault", ["rank=1:crash@5s", "host=1:dead@5s"])
 def test_a_crashed_rank_runs_no_further_line(fault, tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("TRACES", str(tmp_path))
@@ -47,7 +47,7 @@ def test_a_crashed_rank_runs_no_further_line(fault, tmp_path, monkeypatch) -> No
     assert result.recovery.seconds == pytest.approx(5, abs=0.01)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_nor_does_it_when_python_exits(tmp_path, repository, monkeypatch) -> None:
     monkeypatch.setenv("TRACES", str(tmp_path))
     monkeypatch.setenv("EMUCOLL_DIRECT", str(tmp_path))
@@ -65,6 +65,8 @@ def test_a_restarted_rank_is_a_new_process() -> None:
     assert result.total_s == pytest.approx(5 + 1 + 10 + 2 + 10, abs=0.01)
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("when", ["2.5s", "set"])
 def test_a_pause_stops_all_threads_of_a_rank(when) -> None:
     fault = f"rank=1:pause@{when},back=7s"
@@ -76,7 +78,7 @@ def test_a_paused_rank_reads_an_answer_that_came_after_its_timeout() -> None:
     assert run(samples.gets_a_late_key, "rank=1:pause@1s,back=3s").error.code == "timeout"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_fault_strikes_before_the_call_that_it_names() -> None:
     line = line_of(samples.counts_three_times, 'f"count/{rank}"')
     for call in ("add#3", f"tests/unit/programs/Recovery_samples.py:{line}#3"):
@@ -172,7 +174,7 @@ def write_modules(folder: Path, monkeypatch: pytest.MonkeyPatch, **sources: str)
     monkeypatch.syspath_prepend(folder)
 
 
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_restart_resets_the_state_of_a_module(kind: str, tmp_path, monkeypatch) -> None:
     helper = f"state_in_{kind.replace(' ', '_')}"
@@ -204,6 +206,7 @@ def alone(counts):
 """
 
 
+@pytest.mark.full
 def test_each_process_has_its_own_copy_of_a_checkout(tmp_path, monkeypatch) -> None:
     write_modules(tmp_path / "library", monkeypatch, a_checkout=CHECKOUT)
     write_modules(tmp_path / "job", monkeypatch, uses_checkout=USES_CHECKOUT.format("a_checkout"))

@@ -71,6 +71,7 @@ def test_the_formula_counts_the_keys_that_are_parsed(count: int, key_bytes: int)
     assert parsed == pytest.approx(keys_parsed(tcpstore.wait_request(keys)), rel=0.015)
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("cost", COSTS)
 def test_the_store_serves_batches_in_turn_and_clients_side_by_side(
@@ -90,7 +91,7 @@ def test_the_store_serves_batches_in_turn_and_clients_side_by_side(
     assert result.total_s == pytest.approx(expected_ms / 1000, rel=0.01)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_single_keys_cost_nothing_more(tmp_path: Path) -> None:
     options = {"np": 2, "program": f"{__name__}:use_single_keys"}
     assert len({run_with(tmp_path, cost, **options).total_s for cost in (None, *COSTS)}) == 1
@@ -125,6 +126,7 @@ class Unchanged(TcpStoreRing):
     pass
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("name", "lookups"), [("ReadsAllKeys", 8 * 2 * 49), ("Unchanged", 0)])
 def test_the_store_looks_up_each_key_of_a_users_formation(
     name: str, lookups: int, tmp_path: Path
@@ -145,7 +147,7 @@ def read_large_values(store: Any, rank: int, world_size: int) -> None:
     assert 0.35 / 2 < time.monotonic() - began_s < 0.35 * 2
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_long_multi_get_copies_its_values_again() -> None:
     result = run(spec(np=1, world="virtual", program=f"{__name__}:read_large_values"))
     assert result.ok, result.error
@@ -175,7 +177,7 @@ class WakesOneByOne(TcpStoreRing):
         return await super().form(rank, replace(job, keeps_store=True))  # so nothing else closes
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_run_warns_of_the_real_stores_scan_at_each_close() -> None:
     def warnings(formation: str) -> dict[str, str]:
         result = run(spec(np=4096, world="virtual", formation=formation, allgather="none"))

@@ -141,7 +141,7 @@ def of_info(info: msgspec.inspect.Type) -> st.SearchStrategy[Any]:
     raise AssertionError(f"no strategy for {info}")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @given(strategy_for(RunResult))
 def test_a_run_comes_back_from_json_as_it_was(result: RunResult) -> None:
     data = to_json(result)

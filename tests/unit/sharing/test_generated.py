@@ -61,6 +61,7 @@ FAULTS: dict[str, tuple[object, str, Callable[[Any], object]]] = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_programs_reveal_a_fault_in_the_proof(
     fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -26,6 +26,8 @@ def allgather_s(allgather: str, record_bytes: int) -> float:
     return result.total_s - result.formation.seconds - sum(lookups_s)
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("record_bytes", [3000, 4095])
 def test_small_writes_are_no_faster_than_the_link(record_bytes: int) -> None:
     """Each of a host's 8 ranks sends 24 blocks to other hosts, over 10 Gbit/s."""
@@ -33,6 +35,7 @@ def test_small_writes_are_no_faster_than_the_link(record_bytes: int) -> None:
     assert allgather_s(f"{__name__}:doubling_by_block", record_bytes) > link_s
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("allgather", [f"{__name__}:doubling_by_block", "ring-bidir-headerless"])
 def test_one_more_byte_changes_little(allgather: str) -> None:
     below_s, above_s = allgather_s(allgather, 4095), allgather_s(allgather, 4096)

@@ -35,6 +35,7 @@ def test_the_paper_goes_from_44_to_80_percent() -> None:
     assert round(isolated_effective(PAPER, TWELVE, 0.0), 3) == 0.834
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("replicas", "share", "stall", "mtbf"),

@@ -104,7 +104,7 @@ def test_a_tar_archive_that_is_cut_or_damaged(tmp_path: Path) -> None:
     assert [problem for _, problem in packed.values()] == [None, CUT, CUT]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize("filling", [b"\0", b"0\n"])
 def test_a_bomb_is_stopped_early(tmp_path: Path, filling: bytes) -> None:
     """It would unpack to 10 GB or more."""

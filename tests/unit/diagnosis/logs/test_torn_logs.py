@@ -76,6 +76,7 @@ def torn(chance: random.Random, lines: list[str], at: str | None) -> str:
 
 # The same jobs each time: among numbers as near to each other as these are, two halves may fit by
 # chance once in many thousand logs.
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("at", [None, "alloc ", "send ", "total "])
 def test_no_rank_gets_another_ones_numbers(at: str | None) -> None:
@@ -99,7 +100,7 @@ def assert_each_rank_has_its_own_numbers(seed: int, at: str | None) -> None:
                 assert waits == tuple(map(float, job.bootstraps[rank]))
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @given(st.integers(0, 2**32))
 def test_none_is_lost_where_none_is_torn_and_the_late_rank_is_found(seed: int) -> None:
     chance = random.Random(seed)

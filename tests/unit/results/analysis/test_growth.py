@@ -196,6 +196,7 @@ def test_a_simulated_time_is_continued(by_size: dict[int, float], factor: float)
 # -- with noise
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "law", [pytest.param(law, marks=() if law in ("n", "n²") else pytest.mark.full) for law in LAWS]
@@ -209,6 +210,7 @@ def test_law_and_exponent_are_recovered(law: str, constant: float) -> None:
     assert sum(low <= growing.slope(law, SIZES) <= high for _, low, high in exponents) >= 18
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("truth", "power"),
@@ -320,6 +322,7 @@ def test_noisy_cpu_gives_the_growth_and_a_range_that_covers(truth: Truth, law: s
     assert np.median([each.high / each.low for each in ranges]) < 3
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("power", range(4))
 def test_a_whole_power_survives_a_busy_machine(power: int) -> None:

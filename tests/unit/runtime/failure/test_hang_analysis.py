@@ -144,7 +144,7 @@ def test_a_worker_that_does_not_answer_is_named_with_its_ranks() -> None:
     assert (error.rank, error.worker) == (8, 1)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_cycle_of_100_000_ranks_is_explained_in_linear_time() -> None:
     """Following the cycle once took quadratic time: minutes, after the deadline had passed."""
     n = 100_000

@@ -82,6 +82,7 @@ def not_applied(prefix: tuple[str, ...], code: str) -> set[str]:
     return set(map(os.path.basename, printed.split()))
 
 
+@pytest.mark.sampled
 def test_the_script_changes_no_earlier_file_in_any_cache(
     prefix: tuple[str, ...], home: Path
 ) -> None:
@@ -97,6 +98,7 @@ def test_the_script_changes_no_earlier_file_in_any_cache(
     assert {os.stat(home / folder / "mode").st_mode for folder in CACHES} == {mode}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("prefix", ["overlay", "ordinary user", "no overlay"], indirect=True)
 def test_confined_native_code_changes_no_earlier_file_in_any_cache(
     prefix: tuple[str, ...], home: Path
@@ -108,6 +110,7 @@ def test_confined_native_code_changes_no_earlier_file_in_any_cache(
     assert contents(home) == before
 
 
+@pytest.mark.sampled
 def test_a_library_adds_to_its_cache_even_in_a_check_and_the_script_does_not(
     prefix: tuple[str, ...], cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +127,7 @@ def test_a_library_adds_to_its_cache_even_in_a_check_and_the_script_does_not(
     assert contents(cache) == {"known/blob": b"real", **added}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("prefix", ["overlay", "ordinary user", "landlock"], indirect=True)
 def test_a_library_shares_its_new_files_with_native_code(
     prefix: tuple[str, ...], cache: Path, monkeypatch: pytest.MonkeyPatch
@@ -135,12 +139,14 @@ def test_a_library_shares_its_new_files_with_native_code(
     assert (cache / "builds/new/binary").read_text() == "emulated"
 
 
+@pytest.mark.sampled
 def test_a_late_rank_does_not_repeat_a_download(prefix: tuple[str, ...], cache: Path) -> None:
     make(f"{cache}/known/blob")
     code = by_library("write('known/download')") + "write('known/own'); layer.rewind()\n"
     not_applied(prefix, code + "assert list_folder('known') == ['blob', 'download']")
 
 
+@pytest.mark.sampled
 def test_a_library_changes_no_earlier_file_either(prefix: tuple[str, ...], cache: Path) -> None:
     make(*(f"{cache}/{name}" for name in ("overwritten", "moved", "repository/uv.lock")))
     before = contents(cache)
@@ -149,6 +155,7 @@ def test_a_library_changes_no_earlier_file_either(prefix: tuple[str, ...], cache
     assert contents(cache) == before | {"entry": b"real"}
 
 
+@pytest.mark.sampled
 def test_a_librarys_locks_and_pointers_are_no_changes_of_the_script(
     prefix: tuple[str, ...], cache: Path
 ) -> None:
@@ -169,6 +176,7 @@ def test_a_library_that_runs_its_compiler_in_an_earlier_folder_gets_no_warning(c
     assert not warnings_of(run(by_library(code)))
 
 
+@pytest.mark.sampled
 def test_a_resumed_download_never_reaches_the_cache_without_its_beginning(
     prefix: tuple[str, ...], cache: Path
 ) -> None:
@@ -185,6 +193,7 @@ def test_a_resumed_download_never_reaches_the_cache_without_its_beginning(
     assert file.read_bytes().startswith(b"real")
 
 
+@pytest.mark.sampled
 def test_a_library_fills_a_folder_again_that_the_script_has_made_and_removed(
     prefix: tuple[str, ...], cache: Path
 ) -> None:

@@ -32,6 +32,7 @@ def outside() -> Iterator[Path]:
         yield Path(folder)
 
 
+@pytest.mark.sampled
 @for_both_users
 def test_files_at_paths_that_nothing_names_stay_as_they_were(
     user: tuple[str, ...], job: Path, outside: Path, monkeypatch: pytest.MonkeyPatch
@@ -47,6 +48,7 @@ def test_files_at_paths_that_nothing_names_stay_as_they_were(
         assert (list(map(contents, folders)), printed) == (before, "16\n")
 
 
+@pytest.mark.sampled
 @for_both_users
 def test_processes_get_temporary_files_and_shared_memory_but_harm_no_earlier_ones(
     user: tuple[str, ...], outside: Path, monkeypatch: pytest.MonkeyPatch
@@ -84,6 +86,7 @@ def test_strings_that_only_look_like_paths_of_a_job_get_no_warning() -> None:
         assert not files.warnings
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_overlay", [True, False])
 def test_libraries_fill_their_caches_in_the_home_directory(
     has_overlay: bool, outside: Path, monkeypatch: pytest.MonkeyPatch
@@ -108,6 +111,7 @@ TWO_OVERLAYS = (
 """The kernel stacks no more."""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("mount", "cause"),
     [
@@ -132,6 +136,7 @@ def test_a_folder_without_an_overlay_is_read_only_with_its_cause_and_python_stil
     assert f"{job} is read-only" in printed and cause in printed and "['ck', 'notes']" in printed
 
 
+@pytest.mark.full
 @for_both_users
 @pytest.mark.parametrize(
     ("folder", "kind", "cause"),
@@ -172,6 +177,7 @@ def test_a_mount_that_is_read_only_anyway_refuses_python_too_and_needs_no_warnin
     assert run_command(prefix, f"print(run({code!r}).warnings)") == "[]\n"
 
 
+@pytest.mark.full
 @for_both_users
 def test_with_hundreds_of_mounts_all_are_guarded_and_the_named_one_is_writable(
     user: tuple[str, ...], outside: Path

@@ -39,6 +39,7 @@ def new_layer(folder: Path, below: Layer | None = None) -> Layer:
     return layer
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_operations_observe_what_the_kernel_shows(
@@ -70,8 +71,7 @@ def test_random_operations_observe_what_the_kernel_shows(
     assert (contents(job), {path: path.lstat().st_mtime_ns for path in job.rglob("*")}) == before
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize("workload", ["script", "program"])
 def test_the_standard_library_keeps_no_original_function(workload: str, job: Path) -> None:
     search = Path(__file__).with_name("missed_references.py")

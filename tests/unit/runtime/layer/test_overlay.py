@@ -47,6 +47,7 @@ HARMFUL = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @with_overlays
 @pytest.mark.parametrize("name", HARMFUL)
@@ -167,6 +168,7 @@ def test_git_changes_nothing_of_the_repository_of_a_linked_checkout(job: Path) -
     assert contents(main) == before
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", ["study.db", "metrics.db", "logs/metrics", "train.log"])
 @pytest.mark.parametrize("rows", [1, 1500])  # SQLite copies its journal into the file after 1,000
@@ -236,7 +238,7 @@ def test_python_can_change_the_files_of_another_owner_which_a_group_shares() -> 
     assert contents() == real
 
 
-@pytest.mark.sampled
+@pytest.mark.full
 @with_overlays
 @pytest.mark.parametrize("user", [(), AS_ORDINARY_USER], ids=["root", "ordinary"])
 @pytest.mark.parametrize("name", [name for name in HARMFUL if name != "mode"])
@@ -268,6 +270,7 @@ ROTATIONS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @without_overlays
 @pytest.mark.parametrize("name", ROTATIONS)

@@ -47,6 +47,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_real_job_finds_its_files_as_they_were(name: str) -> None:
@@ -58,6 +59,8 @@ def test_a_real_job_finds_its_files_as_they_were(name: str) -> None:
     assert changes and changes.not_applied and Path(changes.kept_apart or "none").is_dir()
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 def test_the_next_run_sees_new_files_and_appended_lines() -> None:
     make("metrics.csv")
     changes = run("write('metrics.csv', '+', 'a'); write('logs/a.txt')").changes
@@ -96,6 +99,7 @@ def make_real_checkpoint(step: int) -> None:
     Path("ck/latest").write_text(str(step))
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 def test_later_runs_resume_from_what_was_kept_apart_until_it_is_discarded() -> None:
     make_real_checkpoint(5)
@@ -110,6 +114,8 @@ def test_later_runs_resume_from_what_was_kept_apart_until_it_is_discarded() -> N
     assert contents() == {"ck/5.pt": b"real", "ck/latest": b"5"}
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 def test_a_real_job_that_saves_where_a_run_has_saved_comes_first() -> None:
     run(ROTATE.format(expected=1))
     make_real_checkpoint(50)
@@ -131,6 +137,8 @@ def test_what_version_0_9_has_kept_apart_is_found(job: Path) -> None:
     assert not warnings_of(run(ROTATE.format(expected=7)))
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 def test_what_was_kept_apart_gives_way_to_a_newer_real_checkpoint() -> None:
     make_real_checkpoint(5)
     run(ROTATE.format(expected=6))
@@ -139,6 +147,7 @@ def test_what_was_kept_apart_gives_way_to_a_newer_real_checkpoint() -> None:
     assert "ck/5.pt has changed since" in warning.text
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "damage", ["echo { > state", "rm -r .emucoll-tree", "find -name 6.pt -delete"]
@@ -158,6 +167,8 @@ def test_a_layer_that_is_removed_during_its_run_is_an_error() -> None:
     assert contents() == {"train.log": b"real"}
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("keeps", [False, True])
 def test_the_runs_of_a_command_start_from_the_same_files(keeps: bool) -> None:
     make("train.log")
@@ -171,6 +182,8 @@ def test_the_runs_of_a_command_start_from_the_same_files(keeps: bool) -> None:
     run(f"assert read('train.log') == {'real 64' if keeps else 'real'!r}")
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 def test_only_a_run_starts_from_what_was_kept() -> None:
     run("write('run.lock')")
     with private_files() as files:
@@ -179,6 +192,8 @@ def test_only_a_run_starts_from_what_was_kept() -> None:
     assert "run.lock in a private layer, which emucoll has discarded" in warning.text
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 def test_the_runs_of_a_check_leave_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     make_real_checkpoint(5)
     before = contents()
@@ -190,6 +205,8 @@ def test_the_runs_of_a_check_leave_nothing(monkeypatch: pytest.MonkeyPatch) -> N
     assert contents() == before and "removed ck/5.pt" in warning.text
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 def test_two_runs_in_one_folder_both_keep_their_changes() -> None:
     with private_files(keeps=True) as slow:
         run_in(slow, "write('logs/slow')")
@@ -197,6 +214,8 @@ def test_two_runs_in_one_folder_both_keep_their_changes() -> None:
     run("assert list_folder('logs') == ['quick', 'slow']")
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 def test_the_next_command_removes_the_layer_of_a_killed_one(job: Path) -> None:
     make("ck/5.pt")
     code = """

@@ -35,7 +35,7 @@ def test_the_bootstrap_refuses_other_processors(monkeypatch: pytest.MonkeyPatch)
         link.link("libnccl_static.a", roots=1)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_stand_in_compiles_without_warnings() -> None:
     subprocess.run(["cc", *C_FLAGS, "-Werror", "-fsyntax-only", *SOURCES.glob("*.c")], check=True)
     names = '-DBOOTSTRAP_INIT="init"', '-DALL_GATHER="gather"'

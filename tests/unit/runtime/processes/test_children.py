@@ -99,7 +99,7 @@ async def one_more() -> None:
     await end(launcher, [store, again])
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_processes_are_killed_when_the_fork_server_is_lost() -> None:
     code, alive = asyncio.run(lost())
     assert (code, alive) == (-signal.SIGKILL, [])

@@ -77,6 +77,7 @@ def test_requests_with_the_same_key_go_to_one_process(functions: ModuleType) -> 
     assert len({*zip("aab" * 5 + "bba" * 5, first + later, strict=True)}) == 2
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("how", "need", "code"),

@@ -111,6 +111,7 @@ def test_irregular_groups_stay_as_they_are(groups: list[tuple[int, ...]]) -> Non
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("init", ["first_use", "split_group"])
 def test_time_equals_the_projection_of_the_same_grid(init: GroupInit) -> None:

@@ -97,6 +97,7 @@ IRREGULAR_OBJECTS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("name", IRREGULAR_OBJECTS)
 def test_irregular_objects_are_not_confirmed_and_still_load(name):

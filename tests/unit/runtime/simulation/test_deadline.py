@@ -6,6 +6,8 @@ from emucoll import api
 from emucoll.harness.formatting import format_duration
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize("formation", ["tcpstore", "nccl-root"])
 def test_no_rank_is_blamed_for_a_run_that_is_only_slow(formation: str) -> None:
     options = {"np": 1024, "formation": formation, "allgather": "ring", "world": "virtual"}

@@ -18,7 +18,7 @@ class BreaksTheReport(TcpStoreRing):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_error_in_the_final_report_fails_the_run(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -31,7 +31,7 @@ def gates_of(base: str, candidate: str, **sizes: int) -> dict[str, GateResult]:
     return {gate.metric: gate for gate in judge_profiles(profiles, "all")}
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "size", "metric"),
     [
@@ -79,7 +79,7 @@ def test_failed_time_gate_names_the_sleeper_and_not_those_that_wait() -> None:
     assert "time.sleep(2)" in source_at(blame_cause(failed, profiles).location)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_projection_from_very_small_sizes_passes_nothing() -> None:
     gates = gates_of(HEALTHY, HEALTHY)
     assert (gates[WAITING].verdict, gates[COMPUTATION].verdict) == ("inconclusive", "inconclusive")
@@ -128,7 +128,7 @@ def test_what_the_base_does_too_fails_nothing(name: str) -> None:
     assert {gate.verdict for gate in gates_at_target(name, name).values()} == {"pass"}
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_difference_shows_what_a_stack_took_in_the_base() -> None:
     """The target runs, so that the graph does not depend on a fit to measured times."""
     programs = HEALTHY, "tests.planted.causes:hidden_loop"

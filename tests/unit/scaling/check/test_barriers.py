@@ -145,6 +145,8 @@ def test_a_failure_names_the_call_the_smallest_job_and_both_ranks() -> None:
     )
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("base", "candidate"),
     [
@@ -161,6 +163,7 @@ def test_a_barrier_that_holds_only_sometimes_fails(base: str, candidate: str) ->
     assert judge(COUNTER + base, COUNTER + candidate).has_failed
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("base", "candidate"),
     [
@@ -185,6 +188,7 @@ def test_a_wait_for_a_part_of_the_job_fails_nothing(other: str) -> None:
         assert (found.gates, found.limits, found.gaps) == ([], [], [])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("condition", "fails"), [("== size", False), (">= size - 1", True)])
 def test_a_renamed_barrier_is_still_judged(condition: str, fails: bool) -> None:
     candidate = (COUNTER + CALL).replace("barrier", "sync").replace("== size", condition)
@@ -192,6 +196,7 @@ def test_a_renamed_barrier_is_still_judged(condition: str, fails: bool) -> None:
     assert (found.has_failed, found.limits) == (fails, [])
 
 
+@pytest.mark.full
 def test_a_barrier_that_now_waits_through_files_is_not_blamed() -> None:
     through_files = COUNTER.replace(
         'store.set(f"{name}/open", "1")\n    store.wait([f"{name}/open"])',
@@ -203,6 +208,7 @@ def test_a_barrier_that_now_waits_through_files_is_not_blamed() -> None:
     assert not found.has_failed and [rule for rule, _ in found.gaps] == ["less-checked"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("steps", "fails"), [("n", False), ("n - 2", True), ("n // 2", True)])
 def test_a_formation_is_followed_through_its_messages(steps: str, fails: bool) -> None:
     assert judge(FORMATION, FORMATION.replace("n - 1", steps)).has_failed == fails

@@ -58,6 +58,7 @@ def changed(base: dict[str, str], candidate: dict[str, str], *words: object) -> 
         yield change
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("added", "blocked_by"),

@@ -133,6 +133,8 @@ def test_a_pass_says_what_it_has_not_compared(name: str, limit: str) -> None:
     assert any(limit in text for text in decide(recorded.load(name)).limits)
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name", ["program-one-more-request", "program-dead-branch", "script-prose"]
 )

@@ -96,7 +96,7 @@ def words(module: str, *paths: Path, named: bool = False) -> list[str]:
     return printed
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.usefixtures("installed")
 @pytest.mark.parametrize(
     ("project", "folder", "start"),
@@ -111,6 +111,7 @@ def test_an_installed_copy_is_never_loaded(
     assert words("myboot.ring", site) == ["old", "new"]
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(("project", "folder"), [("", "src/"), ("libs/boot/", "")])
 def test_a_package_that_is_not_installed(top: Path, project: str, folder: str) -> None:
@@ -128,6 +129,7 @@ def test_a_moved_package_is_loaded_from_each_revision(top: Path, site: Path) -> 
     assert words("myboot.ring", site) == ["old", "new"]
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.usefixtures("installed")
 @pytest.mark.parametrize("has_package", [True, False])
@@ -146,7 +148,7 @@ def test_a_module_that_the_base_has_out_of_reach_is_not_new(top: Path) -> None:
     assert words("myboot.ring", top / "code", named=True) == ["old", "old"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_pythonpath_into_the_working_tree(top: Path) -> None:
     commit(top, {"tools/changed.py": OLD, "tools/removed.py": OLD})
     write(top, {"tools/changed.py": NEW, "tools/added.py": NEW})
@@ -156,7 +158,7 @@ def test_pythonpath_into_the_working_tree(top: Path) -> None:
     assert words("removed", top / "tools") == ["old", "missing"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.usefixtures("installed")
 def test_a_namespace_may_be_shared_with_a_third_party(top: Path, site: Path) -> None:
     commit(top, {"src/acme/boot/__init__.py": OLD})

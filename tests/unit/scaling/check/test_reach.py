@@ -38,6 +38,7 @@ FILES = {
 PROSE, TEST = {"README.md": "two"}, {"tests/test_sum.py": "x = 2\n"}
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "change", "reach"),

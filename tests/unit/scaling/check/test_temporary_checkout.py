@@ -141,6 +141,7 @@ def reftable(top: Path) -> Path:
     return in_format(top, "--ref-format=reftable")
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "make",
@@ -200,6 +201,7 @@ def test_an_edit_outside_a_sparse_checkout_is_a_change(keeps_flag: str, top: Pat
         assert os.listdir(base.top / "far") == ["away.py"]
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @for_both_flags
 def test_an_overlooked_edit_changes_its_submodule(flag: str, top: Path, tmp_path: Path) -> None:
@@ -319,7 +321,7 @@ def test_unchanged_files_are_those_of_the_working_tree(top: Path, tmp_path: Path
         assert (base.top / "link.py").read_text() == "one\nold\n"
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_base_has_each_submodule_at_its_own_commit(top: Path, tmp_path: Path) -> None:
     for name in ("inner", "same", "moved", "edited", "absent"):
         commit(tmp_path / name, {"word": "old"})

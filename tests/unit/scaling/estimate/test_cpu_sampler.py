@@ -79,6 +79,7 @@ def lines_with_samples(file: Path, ranks: int, items: int, repeats: int) -> set[
     return {number for number in seconds if seconds[number] > 0.08 * seconds.total()}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("source", "ranks", "items", "repeats"),
     [

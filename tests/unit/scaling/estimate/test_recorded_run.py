@@ -38,6 +38,8 @@ def source_of(time: CauseTime) -> str:
     return source_at(location_of(time.cause.site.line))
 
 
+@pytest.mark.ci
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "code",
     [
@@ -99,7 +101,7 @@ def test_the_wait_for_a_shared_link_is_time_for_bytes_and_no_latency() -> None:
     assert added_s > 0 and shared["bytes"] - separate["bytes"] >= 0.9 * added_s
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_an_allgather_that_is_computed_from_its_messages_has_its_lines() -> None:
     n, allgather = 1024, f"{ALLGATHERS}:one_root"
     spec = ProfileSpec(n=(8,), target=n, allgather=allgather)
@@ -123,7 +125,7 @@ def test_the_path_through_messages_ends_in_the_rank_that_ends_last() -> None:
     assert list(visited) == [(1, 1), (0, 0), (0, -1)]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(("rounds", "ending"), [(2, "finished"), (3, "failed")])
 def test_a_sampled_run_is_repeated_with_globals_for_each_rank(
     rounds: int, ending: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

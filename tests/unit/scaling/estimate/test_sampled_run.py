@@ -72,7 +72,7 @@ run_trial(spec.question(), Request(n=64, max_cpu_s=600), die_once_it_runs)
 """
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_sampled_run_ends_with_its_profile(tmp_path: Path) -> None:
     (tmp_path / "endless.py").write_text("def main(store, *_):\n while True: store.add('a', 1)\n")
     with (tmp_path / "pid").open("w") as output:

@@ -40,7 +40,7 @@ def simulated_s(n: int, **code: str) -> float | None:
     return run_options(np=n, world="virtual", cluster=CLUSTER, **code).total_s
 
 
-@pytest.mark.ci
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "size", "law", "cause", "seconds"),
     [
@@ -75,7 +75,7 @@ def test_a_thread_that_outlasts_a_fixed_sleep_only_in_large_jobs_is_named() -> N
     assert verdict.at_target == pytest.approx(8.192)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_poll_and_its_pause_each_get_their_cause(tmp_path: Path) -> None:
     (tmp_path / "polled_chain.py").write_text("""\
 import time
@@ -92,7 +92,7 @@ def main(store, rank, n):
     assert "poll" in causes["polled_chain.py:4"] and "pause" in causes["polled_chain.py:5"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_polls_that_saturate_the_store_do_not_hide_whom_they_wait_for(tmp_path: Path) -> None:
     (tmp_path / "busy_store.py").write_text("""\
 import time
@@ -110,7 +110,7 @@ def main(store, rank, n):
     assert verdict.at_target == pytest.approx(0.2, rel=0.02)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_chain_through_a_polled_counter_takes_as_long_as_all_its_work(tmp_path: Path) -> None:
     (tmp_path / "counter_chain.py").write_text("""\
 import time
@@ -263,6 +263,7 @@ def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: 
         assert verdict.at_target == 2 * TARGET**2  # a get is a WAIT and a GET
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "size", "code", "law"),
     [
@@ -318,7 +319,7 @@ def test_a_generated_design_gets_its_line_and_the_total_of_a_full_run(
     assert designs.grade(made, truth, result)[:2] == (True, True), result["verdict"]
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_connections_to_the_store_can_be_removed_like_a_line() -> None:
     findings = profile_with_target(512, program="tests.planted.at_scale:only_sets")[0].findings
     [connecting] = [finding for finding in findings if finding.resource == "connections"]

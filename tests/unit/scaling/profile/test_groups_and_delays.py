@@ -73,7 +73,7 @@ def test_no_line_of_a_built_in_plan_is_the_users(
     assert not any(finding.user_location for finding in findings)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_the_verdict_names_the_largest_cost_of_the_groups() -> None:
     result = simulated_profile(**MEGATRON, target=256)
     verdict = verdict_of(result)

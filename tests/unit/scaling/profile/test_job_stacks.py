@@ -55,6 +55,7 @@ def test_the_bars_with_the_name_of_a_finding_have_its_time() -> None:
         assert sum(bar.seconds for bar in bars) == pytest.approx(finding.at_target, rel=0.01)
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "options",

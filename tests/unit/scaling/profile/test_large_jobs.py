@@ -51,8 +51,7 @@ def is_within(factor: float, first: float | None, second: float) -> bool:
     return first is not None and second / factor < first < second * factor
 
 
-@pytest.mark.ci
-@pytest.mark.sampled
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("option", "name"),
     [

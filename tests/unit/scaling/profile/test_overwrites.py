@@ -141,6 +141,7 @@ def test_a_mistake_names_the_key_and_both_ranks(judge: Judge, name: str) -> None
     assert (error.next or "").startswith("Look at writes_keys_")
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("name", HARMLESS)
 def test_sharing_is_no_mistake(judge: Judge, name: str) -> None:

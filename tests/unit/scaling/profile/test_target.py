@@ -76,6 +76,7 @@ def test_the_total_ends_with_the_last_rank() -> None:
     assert target_run_of(profiled("only_sets")).reached_s == pytest.approx(plain.total_s, abs=0.02)
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("kind", "name", "call"),
@@ -98,7 +99,7 @@ def test_the_stores_work_on_many_keys_belongs_to_the_line_that_sent_them(
     assert longest.seconds == pytest.approx(64 * 63 * 1e-3, rel=0.05)
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_cost_that_only_the_target_has_is_the_bottleneck() -> None:
     result = profiled("slow_above")
     assert result.verdict is not None and blames(result, "slow_above")
@@ -138,7 +139,7 @@ def test_an_exception_at_the_target_has_its_line_and_its_exit_code() -> None:
     assert result.verdict is not None
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_timeout_at_the_target_comes_before_the_bottleneck() -> None:
     result, failure = profile_with_target(TARGET, 300, program=f"{PLANTED}:timeout")
     assert failure is None and result.ok and blames(result, "slow")
@@ -154,6 +155,7 @@ def test_the_wait_for_a_task_that_has_failed_is_no_time_of_the_job() -> None:
     assert target_run_of(result).reached_s == pytest.approx(5, rel=0.05)
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "target", "fails", "is_near"),
@@ -232,7 +234,7 @@ def test_a_run_that_is_projected_not_to_fit_is_not_begun(
     assert re.search(r"would need about 3\d\S* GiB", target_run.reason or "")
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_size_with_a_partial_host_is_reported_and_fails_nothing() -> None:
     result = small_profile(program=f"{PLANTED}:needs_whole_hosts", max_size=128)
     outcomes = {each.n: each.outcome for each in result.other_runs}

@@ -22,6 +22,7 @@ def answer(result: ProjectResult, label: str) -> str:
     return " ".join(statement.text for statement in verdict(result) if statement.label == label)
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("plan", "skew", "reason"),
@@ -38,6 +39,7 @@ def test_the_late_ranks_are_named(plan: str, skew: str, reason: str) -> None:
     assert reason in failure and "ranks on" not in failure
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("skew", ["ranks:9=90s", "ranks:8=90s", "ranks:8-15=90s"])
 def test_a_job_that_only_torchrun_saves_is_said_to_need_it(skew: str) -> None:
@@ -46,6 +48,7 @@ def test_a_job_that_only_torchrun_saves_is_said_to_need_it(skew: str) -> None:
     assert "without torchrun it fails" in answer(result, "assumes")
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize("skew", ["ranks:8=50s", "uniform:50s"])
 def test_a_delay_within_the_timeout_brings_no_limit_nearer(skew: str) -> None:

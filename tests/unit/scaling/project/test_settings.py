@@ -43,6 +43,7 @@ def answer_of(result: ProjectResult) -> dict[str, str]:
     }
 
 
+@pytest.mark.sampled
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("options", "version", "has_setting"),
@@ -63,6 +64,7 @@ def test_a_release_has_its_own_retries_and_not_those_of_its_plan(
     assert ("NCCL_SOCKET_RETRY_CNT" in failure.setting) == has_setting
 
 
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "setting", "default_s"),
