@@ -49,6 +49,7 @@ from tests.scale import (
 )
 from tests.scale.test_advice_at_scale import JOBS as ADVISED_JOBS
 from tests.scale.test_planted import PLANTED_CASES, RELEASES
+from tests.unit.scaling.profile.small_profiles import small_profile
 from tests.unit.sharing.test_generated import SEEDS, assert_sharing_is_invisible
 
 Figures = Mapping[str, float]
@@ -157,6 +158,20 @@ def _hop_delay(sample: str, _: Path) -> Figures:
     return {sample: scale_studies.time_over_delays(allgather, int(nranks), hop_s=0.005, enough=1.1)}
 
 
+_QUADRATIC_CODE = {
+    "hidden_loop": {"program": "tests.planted.causes:hidden_loop", "max_size": 4096},
+    "loop_in_chain": {"program": "tests.planted.causes:loop_in_chain", "max_size": 16_384},
+    "work_in_c": {"program": "tests.planted.causes:work_in_c", "max_size": 1024},
+    "all_pairs": {"allgather": "tests.planted.slow_allgathers:plans_all_pairs", "max_size": 4096},
+}
+
+
+def _measured_growth(sample: str, _: Path) -> Figures:
+    small_profile.cache_clear()
+    verdict = small_profile(**_QUADRATIC_CODE[sample.split()[0]]).verdict
+    return {"right": verdict is not None and verdict.law == "n²"}
+
+
 def _simulation_cost(options: str, _: Path) -> Figures:
     return {options: scale_studies.cost_among_many("--formation", *options.split())}
 
@@ -184,6 +199,11 @@ ALL_STUDIES = {
         range(40), partial(_bottleneck, test_random_bottlenecks.measured_verdict), _ACCURATE
     ),
     "growth": Study(range(1, 6), _growth, {"no noise, misleading": (0.0, 0.0)}),
+    "measured-growth": Study(
+        [f"{name} {repeat}" for repeat in range(5) for name in _QUADRATIC_CODE],
+        _measured_growth,
+        {"right": (1.0, 1.0)},
+    ),
     "advice": Study(ADVISED_JOBS, _advice),
     "time-left": Study(time_left.JOBS, lambda job, _: time_left.estimated_over_true(job)),
     "harmless-changes": Study(
