@@ -3,7 +3,6 @@
 import os
 import sys
 import textwrap
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,6 @@ torch.cuda.set_device(int(os.environ["LOCAL_RANK"])); dist.init_process_group("n
 rank, n = dist.get_rank(), dist.get_world_size()
 """
 """The three lines with which `Scripts.write` begins a script."""
-SLOW_IMPORTS = ("torch._dynamo", "torch.distributed.checkpoint", "torch.distributed.fsdp")
 
 
 def torch_environment(*paths: Path) -> dict[str, str]:
@@ -33,17 +31,14 @@ def torch_environment(*paths: Path) -> dict[str, str]:
     return {"PYTHONPATH": os.pathsep.join(map(str, folders))}
 
 
-def torchrun(nranks: int, forks: bool = True, imports: Sequence[str] = ()) -> list[str]:
+def torchrun(nranks: int) -> list[str]:
     """Return the command of the real torchrun for one host, up to the script.
 
-    If it forks its ranks, they need not import PyTorch and `imports` again, which takes most of a
-    small job's time. They then share a hash seed and the agent's objects.
+    `--start-method=fork` would save the ranks' imports, but the agent has threads, and a forked
+    rank then hangs now and then.
     """
-    modules = ", ".join(["torch.distributed.run", *imports])
     options = ["--standalone", f"--nproc-per-node={nranks}", "--local-addr=127.0.0.1"]
-    if forks:
-        options += ["--run-path", "--start-method=fork"]
-    return [sys.executable, "-c", f"import {modules}; torch.distributed.run.main()", *options]
+    return [sys.executable, "-m", "torch.distributed.run", *options]
 
 
 class Scripts:

@@ -221,7 +221,7 @@ def test_a_real_trainer_resumes_at_its_own_step_with_its_own_weights(
         return re.findall(r"(?:began|ended) at step (\d+) with weights (\S+)", output)
 
     def run_real_job(steps: int) -> list[tuple[str, str]]:
-        command = (*torchrun(2, forks=False), script, kind, str(steps))
+        command = (*torchrun(2), script, kind, str(steps))
         options = {"cwd": scripts.folder, "env": os.environ | variables}
         return states(subprocess.check_output(command, text=True, **options))
 

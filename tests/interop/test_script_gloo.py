@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.script_runs import SLOW_IMPORTS, Scripts, torch_environment, torchrun
+from tests.interop.script_runs import Scripts, torch_environment, torchrun
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
 
@@ -45,7 +45,7 @@ def run_with_torch(folder: Path, *arguments: object, **variables: str) -> None:
 
 def run_torchrun(folder: Path, nranks: int, layout: str) -> list[dict]:
     """Return each rank's trace. The checkpoint is in the folder `real`."""
-    arguments = (*torchrun(nranks, imports=SLOW_IMPORTS), SCRIPT, "real", *LAYOUTS[layout])
+    arguments = (*torchrun(nranks), SCRIPT, "real", *LAYOUTS[layout])
     variables = {"TORCH_FR_BUFFER_SIZE": "100", "TMPDIR": str(folder)}
     run_with_torch(folder, *arguments, **variables)
     return [json.loads((folder / f"real.{rank}.json").read_text()) for rank in range(nranks)]

@@ -82,14 +82,12 @@ PAIRS = {
     ),
 }
 """A script with a gap, and what makes it broken and correct."""
-NEED_INTERPRETERS = ("order of a set", "server of a store")
-"""A fork of the agent would have its hash seed and its store."""
 
 
 def run_under_torchrun(
-    folder: Path, script: str, unused_port: int = 0, nranks: int = NRANKS, forks: bool = True
+    folder: Path, script: str, unused_port: int = 0, nranks: int = NRANKS
 ) -> subprocess.CompletedProcess[str]:
-    command = [*torchrun(nranks, forks), script]
+    command = [*torchrun(nranks), script]
     variables = {"GLOO_SOCKET_IFNAME": "lo", "TMPDIR": str(folder), "UNUSED_PORT": str(unused_port)}
     environment = os.environ | torch_environment() | variables
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
@@ -107,7 +105,7 @@ def test_the_outcome_is_that_of_torchrun(name: str, is_broken: bool, tmp_path: P
     with socket.socket() as unused:  # it holds the port, and refuses connections
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
-        real = run_under_torchrun(scripts.folder, script, port, forks=name not in NEED_INTERPRETERS)
+        real = run_under_torchrun(scripts.folder, script, port)
     assert (real.returncode != 0) == is_broken, real.stderr
     environment = torch_environment() | {"UNUSED_PORT": str(port)}
     ended = scripts.command("run", "-np", NRANKS, "--script", script, env=environment)
