@@ -44,8 +44,8 @@ def _kill_a_replica_every_20_seconds(folder: Path) -> None:
         result = running.end(within_s=1200).document
     assert (result["steps"], result["wrong"], result["broken"]) == (95, 0, [])
     assert result["states_equal"]
-    assert [each["replica"] for each in result["failures"]] == list(range(1, 10))
-    assert all(each["back_s"] is not None for each in result["failures"])
+    assert [failure["replica"] for failure in result["failures"]] == list(range(1, 10))
+    assert all(failure["back_s"] is not None for failure in result["failures"])
 
 
 _fit_a_plan = test_scale.test_a_plan_fits_the_memory_and_the_descriptors

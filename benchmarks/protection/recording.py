@@ -93,7 +93,7 @@ class Recording:
 def read_recording(directories: Iterable[Path]) -> Recording:
     """Join the recordings in these directories. Raises ValueError if they are of other source."""
     recording = Recording()
-    for path in (file for each in directories for file in each.glob("*.lines")):
+    for path in (file for folder in directories for file in folder.glob("*.lines")):
         with path.open("rb") as file:
             while file.peek(1):
                 entry: Entry = pickle.load(file)

@@ -154,7 +154,8 @@ def _provide(reader: Any, path: str, requests: list[Any], guesses: _Guesses) -> 
     the gaps between the items are kept, up to the size of that buffer.
     """
     stored, content, places = reader.storage_data, io.BytesIO(), {}
-    indices = sorted({each.storage_index for each in requests}, key=lambda i: stored[i].offset)
+    requested = {request.storage_index for request in requests}
+    indices = sorted(requested, key=lambda index: stored[index].offset)
     file_bytes = guesses.file_sizes[stored[indices[0]].relative_path]
     next_offsets = [*(stored[index].offset for index in indices[1:]), file_bytes]
     for index, next_offset in zip(indices, next_offsets, strict=True):

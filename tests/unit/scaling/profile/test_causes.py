@@ -88,7 +88,8 @@ def main(store, rank, n):
     with chdir(tmp_path):
         findings = small_profile(max_size=64, program="polled_chain:main").findings
     # Either line may also have a finding for its computation, if a sample has hit it.
-    causes = {each.location: str(each.cause) for each in findings if each.resource != "cpu"}
+    waits = (finding for finding in findings if finding.resource != "cpu")
+    causes = {wait.location: str(wait.cause) for wait in waits}
     assert "poll" in causes["polled_chain.py:4"] and "pause" in causes["polled_chain.py:5"]
 
 
