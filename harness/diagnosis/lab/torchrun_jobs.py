@@ -26,7 +26,7 @@ from emucoll.harness.runtime.artifacts.snapshot import Answer
 from emucoll.harness.runtime.processes.helper import defer_signals
 from emucoll.harness.spec.user_text import quoted
 
-_START_TIMEOUT_S, _JOB_TIMEOUT_S = 240, 400
+_START_TIMEOUT_S, _JOB_TIMEOUT_S, _EXIT_TIMEOUT_S = 240, 400, 5
 _ATTEMPTS = 3
 """On a busy machine a rank can miss the job's short timeout before the fault is due."""
 _SCRIPT = Path(__file__).with_name("scripts") / "train.py"
@@ -190,7 +190,8 @@ def _kill_job(private: Path) -> None:
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
-        time.sleep(0.05)
+        # A process loses its environment before it closes its files and ports.
+        psutil.wait_procs(processes, timeout=_EXIT_TIMEOUT_S)
 
 
 FAILING_JOBS = RealSet(
