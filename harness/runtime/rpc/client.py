@@ -24,8 +24,6 @@ TOKEN_VARIABLE = "EMUCOLL_TOKEN"
 """The environment variable that gives a started process the run's token, and on other hosts the
 keys behind it (`Keys.credentials`).
 """
-REGISTRATION_TIMEOUT_S = 60.0
-"""The seconds that the controller may take to answer the Hello."""
 CONNECT_TRIES = 20
 """After how many refused connects, 0.1 s apart, a controller that was never reached
 counts as gone.
@@ -111,12 +109,13 @@ class RpcClient:
         """Return the controller's next message.
 
         Raises HarnessError if it is unreadable, or if the first message, which answers this
-        process's Hello, does not come in time. Later messages are awaited without a limit.
+        process's Hello, does not come within `connect_timeout_s`. There is no other limit, since
+        the controller answers only when all processes have started, and has its own deadline.
         """
-        timeout_s = self._connect_timeout_s or REGISTRATION_TIMEOUT_S
+        timeout_s = None if self._registered else self._connect_timeout_s
         data = None
         try:
-            async with asyncio.timeout(None if self._registered else timeout_s):
+            async with asyncio.timeout(timeout_s):
                 while data is None:  # a large message comes in several frames
                     data = zmq_auth.join(self._partial_message, await self._socket.recv())
                     self.last_received_at = time.monotonic()

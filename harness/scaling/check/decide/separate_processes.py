@@ -11,6 +11,7 @@ from typing import NamedTuple
 from emucoll.errors import ErrorCode
 from emucoll.harness.results.failures import has_met_limit
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.state_machine import Stage
 from emucoll.harness.scaling.check.decide.findings import Findings, MissingRuns
 from emucoll.harness.scaling.check.decide.programs import BEYOND_TIMING
 from emucoll.harness.scaling.check.decide.records import RunRecord, has_crashed, is_refused
@@ -76,7 +77,13 @@ def judge_separate_processes(found: Findings, first: Run) -> None:
 def _has_raised(result: RunResult) -> bool:
     """Return whether more time could not have helped. Over sockets, a hang is only a deadline."""
     hangs = ErrorCode.HANG, ErrorCode.WORKER_BLOCKED
-    return has_crashed(result) and result.error is not None and result.error.code not in hangs
+    has_hung = result.error is not None and result.error.code in hangs
+    return has_crashed(result) and _has_started(result) and not has_hung
+
+
+def _has_started(result: RunResult) -> bool:
+    """Return whether all processes have started. None runs the user's code before that."""
+    return result.error is None or result.error.phase != Stage.LAUNCHING.value
 
 
 def _over_sockets(first: Run, workers: int, deadline_s: float) -> Run:
@@ -89,7 +96,8 @@ def _judge_failure(found: Findings, run: Run, works_together: bool) -> None:
     failure = found.result("candidate", run, _SEPARATE)
     has_base_worked = found.result("base", run, _SEPARATE).ok
     record = RunRecord(run, _SEPARATE, is_optional=True)
-    is_due_to_processes = works_together and not (has_met_limit(failure) or is_refused(failure))
+    has_run = _has_started(failure) and not (has_met_limit(failure) or is_refused(failure))
+    is_due_to_processes = works_together and has_run
     if is_due_to_processes:
         record.cause = f"The same ranks finish in one process. {_SHARED}"
     reason = f"`{run.command()}` does not finish. {record.explain(failure)}"

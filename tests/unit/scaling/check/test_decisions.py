@@ -3,8 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
+from emucoll.errors import ErrorCode
 from emucoll.harness.report.text import render_summary
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.scaling.check.decide.decision import decide, next_runs
 from emucoll.harness.scaling.check.explain.report import build_report
 from emucoll.harness.scaling.check.schema import RULES, CheckResult
@@ -185,6 +186,18 @@ def test_processes_that_finish_at_the_second_try_were_slow_or_have_a_race(
     ]
     found = decide(evidence)
     assert not found.has_failed and [rule for rule, _ in found.gaps] == gaps
+
+
+@pytest.mark.parametrize("code", [ErrorCode.PROCESS_LOST, ErrorCode.HANG])
+def test_processes_that_a_busy_machine_has_not_started_fail_no_change(code: ErrorCode) -> None:
+    evidence = recorded.load("program-hashed-key")
+    error = RunError(code=code, what="the store was lost", phase="launching")
+    evidence.observations = [
+        seen if seen.result.ok else replace(seen, result=replace(seen.result, error=error))
+        for seen in evidence.observations
+    ]
+    found = decide(evidence)
+    assert not found.has_failed and [rule for rule, _ in found.gaps] == ["less-checked"]
 
 
 def test_a_computation_that_a_new_sleep_puts_on_the_critical_path_is_not_blamed() -> None:
