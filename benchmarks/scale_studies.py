@@ -1,5 +1,9 @@
 """The samples of those studies that need the whole machine for minutes, or compare its times."""
 
+import json
+import os
+import subprocess
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -8,10 +12,11 @@ from statistics import median
 
 from emucoll.harness.runtime.tcp.time_local_work import sample
 from emucoll.harness.spec.run import Spec
+from tests.agreement.commands import emucoll_run
 from tests.cli.command import Commands
 from tests.interop.fetch import fetch_nccl
 from tests.noise import least
-from tests.scale import test_diagnose_scale, test_ft, test_scale
+from tests.scale import test_ft, test_scale
 from tests.scale.test_scale import FEW, FULL, GIB, KIB, run
 
 
@@ -48,6 +53,32 @@ def _kill_a_replica_every_20_seconds(folder: Path) -> None:
     assert all(failure["back_s"] is not None for failure in result["failures"])
 
 
+def _cpu_s_to_diagnose(path: Path) -> float:
+    command = [sys.executable, "-m", "emucoll", "diagnose", str(path), "--json", "--quiet"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        (culprit,) = json.load(process.stdout)["culprits"]
+        _, _, usage = os.wait4(process.pid, 0)
+    assert (culprit["kind"], culprit["ranks"]) == ("late", [777])
+    assert usage.ru_maxrss << 10 < 2 << 30
+    cpu_s = usage.ru_utime + usage.ru_stime
+    print(f"{path.parent.name} {path.name}: {cpu_s:.1f} s, {usage.ru_maxrss >> 10} MiB")
+    return cpu_s
+
+
+def _read_logs_in_linear_time(nranks: int, folder: Path) -> None:
+    """Ten times the ranks take about ten times as long, in one file and in a file each."""
+    flags = "--plan nccl-2.32.7+multiroot --world virtual --cluster h100-roce-98k"
+    flags += " --start-skew ranks:777=60s"
+    seconds = []
+    for n in (nranks // 10, nranks):
+        job = folder / str(n)
+        assert emucoll_run("-np", n, *flags.split(), "--leave", job, timeout_s=1500).ok
+        with (job / "one.log").open("wb") as joined:
+            joined.writelines(each.read_bytes() for each in (job / "logs").iterdir())
+        seconds.append([_cpu_s_to_diagnose(job / name) for name in ("logs", "one.log")])
+    assert all(many < 13 * few for few, many in zip(*seconds, strict=True))
+
+
 _fit_a_plan = test_scale.test_a_plan_fits_the_memory_and_the_descriptors
 LARGEST_JOBS: dict[str, Callable[[Path], None]] = {
     "allgather": lambda _: test_scale.assert_gathers_all_records("nccl-root", 120, FULL),
@@ -59,7 +90,7 @@ LARGEST_JOBS: dict[str, Callable[[Path], None]] = {
     "lockstep": lambda _: test_scale.test_a_ring_in_lockstep_stops_after_its_first_steps(FULL, 32),
     "nccl-2.32.7": lambda _: _fit_a_plan("nccl-2.32.7", FULL, steps=2),
     "ncclx": lambda _: _fit_a_plan("ncclx", FULL, steps=2),
-    "diagnose": partial(test_diagnose_scale.assert_reading_is_linear, FULL),
+    "diagnose": partial(_read_logs_in_linear_time, FULL),
     "ft": lambda _: test_ft.assert_survives_a_failure(ranks_per_replica=FULL // 12),
     "ft over sockets": _kill_a_replica_every_20_seconds,
 }

@@ -59,17 +59,11 @@ def test_a_poll_that_counts_itself_is_no_barrier(tmp_path: Path) -> None:
 
 @pytest.mark.full
 def test_an_owner_that_no_longer_waits_for_all_fails(tmp_path: Path) -> None:
+    """Up to 8 ranks the change is harmless, and PyTorch's barrier before it passes."""
     candidate = OWNER.replace("range(n)", "range(min(n, 8))")
     result = check(tmp_path, OWNER, candidate, "--program mine:main", PYTHONPATH=torch_path())
     gate = result["gates"][0]
     assert (gate["rule"], gate["nranks"], gate["location"]) == ("order", 9, "mine.py:8")
-
-
-@pytest.mark.full
-def test_pytorchs_barrier_passes_a_harmless_change(tmp_path: Path) -> None:
-    candidate = OWNER.replace("start", "begin")
-    result = check(tmp_path, OWNER, candidate, "--program mine:main", PYTHONPATH=torch_path())
-    assert result["verdict"] == "pass" and "no longer" not in " ".join(result["not_checked"])
 
 
 def test_a_wrong_result_is_worse_than_the_bases_error(tmp_path: Path) -> None:
@@ -78,11 +72,3 @@ def test_a_wrong_result_is_worse_than_the_bases_error(tmp_path: Path) -> None:
     assert result["verdict"] == "fail"
     assert "without block" in result["gates"][0]["note"]
     assert "the size is odd" in result["gates"][0]["note"]
-
-
-@pytest.mark.full
-def test_a_failure_of_both_sides_is_given_with_its_smallest_job(tmp_path: Path) -> None:
-    candidate = EVEN_RING.replace("n // 2 * 2", "n")
-    result = check(tmp_path, EVEN_RING, candidate, "--allgather mine:gather")
-    [limit] = (text for text in result["not_checked"] if "The smallest is" in text)
-    assert result["verdict"] == "pass" and "-np 1 " in limit and "the size is odd" in limit

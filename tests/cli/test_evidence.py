@@ -103,13 +103,6 @@ def test_start_skew_gates_a_timeout(check: Check) -> None:
 
 
 @pytest.mark.full
-def test_shorter_timeout_is_mentioned_without_a_skew(check: Check) -> None:
-    base = BASE + "    store.wait(['a/1'], timedelta(seconds=100))\n"
-    ended = check(base.replace("100", "5"), "--max-np", 128, base=base)
-    assert ended.exit_code == 0 and "--start-skew" in " ".join(ended.document["not_checked"])
-
-
-@pytest.mark.full
 def test_values_that_differ_only_in_large_jobs_are_no_pass(check: Check) -> None:
     base = BASE + "    store.set(f'offset/{rank}', str(rank * 7))\n"
     ended = check(base.replace("rank * 7", "rank * 7 & 4095"), *TARGET, base=base)

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+from itertools import cycle, product
 from pathlib import Path
 from typing import Any
 
@@ -165,15 +166,16 @@ class Job:
 
 
 def cases(hows: tuple[str, ...], commands: tuple[str, ...] = tuple(COMMANDS)) -> list[Any]:
-    """Return all combinations. CI runs each quick command once, in turn with each kind of code."""
+    """Return each command with each kind of code, which take turns with the confinements. CI runs
+    each quick command once.
+    """
     found = []
     for number, command in enumerate(commands):
         kinds = [kind for kind in KINDS if (command, kind) not in REFUSED]
-        for kind in kinds:
-            for how in hows:
-                is_chosen = (kind, how) == (kinds[number % len(kinds)], hows[number % len(hows)])
-                is_quick = is_chosen and command not in ("profile", "project")
-                found.append(pytest.param(command, kind, how, marks=ci if is_quick else full))
+        for turn in range(number, number + len(kinds)):
+            is_quick = turn == number and command not in ("profile", "project")
+            case = command, kinds[turn % len(kinds)], hows[turn % len(hows)]
+            found.append(pytest.param(*case, marks=ci if is_quick else full))
     return found
 
 
@@ -214,21 +216,24 @@ def test_a_killed_command_has_changed_nothing(
     assert not list(job.state.rglob("step_100.pt"))
 
 
+QUICK_CALLS = (
+    "run(spec(np=4, program='mine:main', world='virtual'))",
+    "run(spec(np=4, formation='mine:Formation'))",
+    "run(spec(np=4, allgather='mine:gather', world='virtual'))",
+    "project(np=16, cluster='ethernet-64', formation='mine:Formation', draws=0)",
+)
+SLOW_CALLS = (
+    "fuzz('mine:main', 2, seeds=0, budget='5s')",
+    "profile(np='4,8,16', target=32, program='mine:main')",
+    "check(base='main', program='mine:main', max_np=128)",
+    "sweep(specs(np=[4, 8], program='mine:main'), 'out', target=16)",
+)
+
+
 @ci
 @pytest.mark.sampled
-@pytest.mark.parametrize("how", PREFIXES)
 @pytest.mark.parametrize(
-    "call",
-    [
-        "run(spec(np=4, program='mine:main', world='virtual'))",
-        "run(spec(np=4, formation='mine:Formation'))",
-        "run(spec(np=4, allgather='mine:gather', world='virtual'))",
-        "sweep(specs(np=[4, 8], program='mine:main'), 'out', target=16)",
-        "profile(np='4,8,16', target=32, program='mine:main')",
-        "project(np=16, cluster='ethernet-64', formation='mine:Formation', draws=0)",
-        "fuzz('mine:main', 2, seeds=0, budget='5s')",
-        "check(base='main', program='mine:main', max_np=128)",
-    ],
+    ("call", "how"), [*product(QUICK_CALLS, PREFIXES), *zip(SLOW_CALLS, cycle(PREFIXES))]
 )
 def test_the_python_api_changes_nothing_and_leaves_its_caller_free(
     call: str, how: str, tmp_path: Path

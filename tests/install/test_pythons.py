@@ -20,8 +20,6 @@ LAYER_TESTS = (
     "tests/unit/runtime/layer",
     "tests/unit/programs/test_endings.py",
     "tests/unit/programs/test_files.py",
-    "tests/interop/test_script_files.py",
-    "tests/interop/test_script_native.py",
 )
 PROFILE_TESTS = (
     "tests/unit/scaling/profile/test_causes.py",
@@ -31,6 +29,8 @@ PROFILE_TESTS = (
     "tests/unit/scaling/profile/test_target.py",
 )
 USERS_CODE_TESTS = (
+    "tests/interop/test_script_files.py",
+    "tests/interop/test_script_native.py",
     "tests/unit/sharing",
     "tests/unit/programs/test_like_cpython.py",
     "tests/unit/scaling/check/test_reach.py",

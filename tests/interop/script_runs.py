@@ -3,6 +3,7 @@
 import os
 import sys
 import textwrap
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ torch.cuda.set_device(int(os.environ["LOCAL_RANK"])); dist.init_process_group("n
 rank, n = dist.get_rank(), dist.get_world_size()
 """
 """The three lines with which `Scripts.write` begins a script."""
+SLOW_IMPORTS = ("torch._dynamo", "torch.distributed.checkpoint", "torch.distributed.fsdp")
 
 
 def torch_environment(*paths: Path) -> dict[str, str]:
@@ -31,14 +33,22 @@ def torch_environment(*paths: Path) -> dict[str, str]:
     return {"PYTHONPATH": os.pathsep.join(map(str, folders))}
 
 
-def torchrun(nranks: int) -> list[str]:
+def torchrun(nranks: int, shared_imports: Sequence[str] = ()) -> list[str]:
     """Return the command of the real torchrun for one host, up to the script.
 
-    `--start-method=fork` would save the ranks' imports, but the agent has threads, and a forked
-    rank then hangs now and then.
+    Imports take most of a small job's time. With `shared_imports`, a fork server makes them once,
+    and the ranks share its hash seed. Forks of the agent itself would hang now and then, since it
+    has threads.
     """
     options = ["--standalone", f"--nproc-per-node={nranks}", "--local-addr=127.0.0.1"]
-    return [sys.executable, "-m", "torch.distributed.run", *options]
+    if not shared_imports:
+        return [sys.executable, "-m", "torch.distributed.run", *options]
+    modules = ["torch.distributed.run", *shared_imports]
+    code = (
+        f"import multiprocessing; multiprocessing.set_forkserver_preload({modules}); "
+        "import torch.distributed.run; torch.distributed.run.main()"
+    )
+    return [sys.executable, "-c", code, *options, "--run-path", "--start-method=forkserver"]
 
 
 class Scripts:

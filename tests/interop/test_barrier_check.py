@@ -22,6 +22,8 @@ def main(store, rank, world_size):
     barrier(store, *[rank] * needs_rank, world_size, "start")
 """
 CHECK = """
+profile = false
+
 [[runs]]
 np = "4..64"
 program = "startup:main"

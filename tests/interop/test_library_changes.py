@@ -111,8 +111,8 @@ def test_sockets_and_clocks_behave_as_on_linux(run: Runs, tmp_path: Path) -> Non
     assert "Connection reset by peer" in on_linux
 
 
-@pytest.mark.parametrize("nranks", SIZES)
-def test_a_deadline_expires_only_for_a_dead_peer(run: Runs, nranks: int) -> None:
+def test_a_deadline_expires_only_for_a_dead_peer(run: Runs) -> None:
+    nranks = 1000
     assert run("deadline log-steps", nranks).document["wrong"] == 0
     error = run("deadline log-steps", nranks, "--inject", "rank=5:never-start").error
     assert "the deadline has expired" in error["cause"]

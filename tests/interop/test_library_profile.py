@@ -49,16 +49,12 @@ def nccl_with(statement: str, folder: Path) -> Path:
 
 @pytest.mark.full
 @needs_perf
-@pytest.mark.parametrize("is_small", [True, False])
-def test_the_ring_check_is_named_and_plotted_and_its_plan_saved(
-    tmp_path: Path, is_small: bool
-) -> None:
+def test_the_ring_check_is_named_and_plotted_and_its_plan_saved(tmp_path: Path) -> None:
     emucoll, out, plan = Commands(tmp_path), tmp_path / "out", tmp_path / "new" / "plan.toml"
-    # Most of a small run's CPU goes to the real ranks of the sample hosts, so CI has small hosts.
-    # It keeps the default repeats, because a busy machine can halve the loop's speed in one run.
-    small = "512..8192", "--ranks-per-host", 2
-    sizes = small if is_small else ("1024..16384",)
-    channels = {"NCCL_MIN_NCHANNELS": "16"} if is_small else {}  # as on a host of 8 GPUs
+    # Most of a small run's CPU goes to the real ranks of the sample hosts, so these are small.
+    # The default repeats stay, because a busy machine can halve the loop's speed in one run.
+    sizes = "512..8192", "--ranks-per-host", 2
+    channels = {"NCCL_MIN_NCHANNELS": "16"}  # as on a host of 8 GPUs
     with emucoll.start(
         "profile", "--library", debian_nccl(), "-np", *sizes, "--target", 98304,
         "--out", out, "--save-plan", plan, "--json", env=channels,
@@ -78,8 +74,6 @@ def test_the_ring_check_is_named_and_plotted_and_its_plan_saved(
     assert "Init timings" in (out / "largest-run" / "nccl-logs" / "rank-1.log").read_text()
     gathers = tomllib.loads(plan.read_text())["allgathers"]
     assert [gather["record_bytes"] for gather in gathers] == [28, 28, 8, 104, 1228]
-    if is_small:
-        return
     assert emucoll("report", out, "--json").document["missing"] == []
     simulated = emucoll(
         "run", "-np", 256, "--plan", plan, "--world", "virtual", "--cluster", "h100-roce-98k",

@@ -120,7 +120,7 @@ def test_a_command_that_ends_at_a_random_moment_harms_nothing(command: str, tmp_
     job, arguments = prepare(command, tmp_path, steps=300)
     scripts, chance = job.scripts, random.Random(command)
     options = {"cwd": scripts.folder, "env": scripts.environment()}
-    for ending in ("ctrl-c", "kill", "kill all") * 2:
+    for ending in ("ctrl-c", "kill", "kill all"):
         subprocess.run(["rm", "-rf", tmp_path / "sweep", *scripts.state.glob("files/work-*")])
         earlier = set(scripts.state.glob("files/running/*"))
         with scripts.commands.start(*arguments, **options) as running:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.script_runs import Scripts, torch_environment, torchrun
+from tests.interop.script_runs import SLOW_IMPORTS, Scripts, torch_environment, torchrun
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
 
@@ -45,7 +45,7 @@ def run_with_torch(folder: Path, *arguments: object, **variables: str) -> None:
 
 def run_torchrun(folder: Path, nranks: int, layout: str) -> list[dict]:
     """Return each rank's trace. The checkpoint is in the folder `real`."""
-    arguments = (*torchrun(nranks), SCRIPT, "real", *LAYOUTS[layout])
+    arguments = (*torchrun(nranks, SLOW_IMPORTS), SCRIPT, "real", *LAYOUTS[layout])
     variables = {"TORCH_FR_BUFFER_SIZE": "100", "TMPDIR": str(folder)}
     run_with_torch(folder, *arguments, **variables)
     return [json.loads((folder / f"real.{rank}.json").read_text()) for rank in range(nranks)]
@@ -72,8 +72,7 @@ def assert_same_job(script: dict, traces: list[dict]) -> None:
     assert next(entries, None) is None
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("nranks", [8, 16])
+@pytest.mark.parametrize(("nranks", "layout"), [(8, "uneven"), (16, "even"), (16, "replicated")])
 def test_groups_collectives_and_metadata_are_those_of_gloo(
     nranks: int, layout: str, tmp_path: Path
 ) -> None:

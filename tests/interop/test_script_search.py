@@ -63,12 +63,17 @@ def test_a_real_kill_at_that_point_changes_the_training(torch_path, tmp_path: Pa
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("way", "what"),
-    [("in-place", "saving.py"), ("removes-first", "began anew"), ("no-barrier", "shard-")],
+    ("way", "what"), [("in-place", "saving.py"), ("removes-first", "began anew")]
 )
-def test_a_violation_is_found_and_its_command_repeats_it(search, way: str, what: str) -> None:
+def test_a_violation_is_found(search, way: str, what: str) -> None:
     [violation] = search(way).document["violations"]
     assert what in violation["what"]
+
+
+@pytest.mark.full
+def test_a_missing_barrier_is_found_and_its_command_repeats_that(search) -> None:
+    [violation] = search("no-barrier").document["violations"]
+    assert "shard-" in violation["what"]
     repeated = search(*shlex.split(violation["command"])[3:]).document
     assert [again["id"] for again in repeated["violations"]] == [violation["id"]]
 

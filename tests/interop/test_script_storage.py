@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.interop.script_runs import Scripts, torch_environment, torchrun
+from tests.interop.script_runs import SLOW_IMPORTS, Scripts, torch_environment, torchrun
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
@@ -171,7 +171,7 @@ def run_real_job(scripts: Scripts, n: int, *arguments: object) -> Counter[str]:
     strace = ("strace", "-ff", "-y", "-s0", "--seccomp-bpf", "-e", calls, "-o", log)
     environment = os.environ | torch_environment() | {"TMPDIR": str(scripts.folder)}
     environment |= {"GLOO_SOCKET_IFNAME": "lo"}
-    command = (*strace, *torchrun(n), RESUMING, "real", *arguments)
+    command = (*strace, *torchrun(n, SLOW_IMPORTS), RESUMING, "real", *arguments)
     subprocess.run(list(map(str, command)), cwd=scripts.folder, env=environment, check=True)
     seen = Counter[str]()
     for path in scripts.folder.glob("trace.*"):

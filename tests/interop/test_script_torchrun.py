@@ -1,4 +1,4 @@
-"""Small scripts, half of them broken, under the real torchrun with gloo and under emucoll."""
+"""Small scripts, broken and correct, under the real torchrun with gloo and under emucoll."""
 
 import os
 import socket
@@ -82,30 +82,43 @@ PAIRS = {
     ),
 }
 """A script with a gap, and what makes it broken and correct."""
+NEED_OWN_JOB = ("order of a set", "port of the store", "server of a store")
+"""These need a hash seed for each rank, or change how the job starts."""
+
+
+def fill(name: str, is_broken: bool) -> str:
+    template, broken, correct = PAIRS[name]
+    gap = broken if is_broken else correct
+    body = template.format(*gap) if isinstance(gap, tuple) else template.format(gap)
+    return body.replace("'key'", repr(name))
+
+
+SCRIPTS = {(name, True): fill(name, True) for name in PAIRS}
+SCRIPTS |= {(name, False): fill(name, False) for name in NEED_OWN_JOB}
+SCRIPTS["all others", False] = "\ndist.barrier()\n".join(
+    fill(name, False) for name in PAIRS if name not in NEED_OWN_JOB
+)
 
 
 def run_under_torchrun(
-    folder: Path, script: str, unused_port: int = 0, nranks: int = NRANKS
+    folder: Path, script: str, unused_port: int = 0, nranks: int = NRANKS, forks: bool = True
 ) -> subprocess.CompletedProcess[str]:
-    command = [*torchrun(nranks), script]
+    command = [*torchrun(nranks, ["torch"] * forks), script]
     variables = {"GLOO_SOCKET_IFNAME": "lo", "TMPDIR": str(folder), "UNUSED_PORT": str(unused_port)}
     environment = os.environ | torch_environment() | variables
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("is_broken", [False, True])
-@pytest.mark.parametrize("name", PAIRS)
+@pytest.mark.parametrize(("name", "is_broken"), SCRIPTS)
 def test_the_outcome_is_that_of_torchrun(name: str, is_broken: bool, tmp_path: Path) -> None:
-    scripts, (template, broken, correct) = Scripts(tmp_path), PAIRS[name]
-    gap = broken if is_broken else correct
-    body = template.format(*gap) if isinstance(gap, tuple) else template.format(gap)
+    scripts, body = Scripts(tmp_path), SCRIPTS[name, is_broken]
     script = scripts.write(
         body + END, preamble=IMPORTS + START * ("init_process_group" not in body)
     )
     with socket.socket() as unused:  # it holds the port, and refuses connections
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
-        real = run_under_torchrun(scripts.folder, script, port)
+        real = run_under_torchrun(scripts.folder, script, port, forks=name not in NEED_OWN_JOB)
     assert (real.returncode != 0) == is_broken, real.stderr
     environment = torch_environment() | {"UNUSED_PORT": str(port)}
     ended = scripts.command("run", "-np", NRANKS, "--script", script, env=environment)

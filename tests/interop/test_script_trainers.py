@@ -94,13 +94,14 @@ def test_megatron_reaches_its_first_step(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("driver", "strategy"),
     [
-        *(("hugging_face", strategy) for strategy in ("ddp", "fsdp", "fsdp-full")),
-        *(("with_lightning", strategy) for strategy in ("ddp", "fsdp")),
+        *(("hugging_face", strategy) for strategy in ("fsdp", "fsdp-full")),
+        ("with_lightning", "fsdp"),
         ("with_accelerate", "ddp"),
         *(("with_deepspeed", stage) for stage in ("1", "3")),
     ],
 )
 def test_a_trainer_trains_saves_and_resumes(tmp_path: Path, driver: str, strategy: str) -> None:
+    """test_script_files.py does that for Hugging Face and Lightning with DDP."""
     try:
         variables = torch_environment(*fetch_trainers())
     except FetchError as error:

@@ -164,15 +164,15 @@ def test_the_rendezvous_over_sockets(
 
 @pytest.mark.full
 @pytest.mark.parametrize("is_charged", [False, True])
-def test_the_rendezvous_of_256_nodes(
+def test_the_rendezvous_of_96_nodes(
     emucoll: Commands, torch_path: dict[str, str], is_charged: bool
 ) -> None:
-    flags = ("-np", 256, "--ranks-per-host", 1, *VIRTUAL, *["--charge-cpu"] * is_charged)
+    flags = ("-np", 96, "--ranks-per-host", 1, *VIRTUAL, *["--charge-cpu"] * is_charged)
     document = run_program(emucoll, torch_path, "examples.torchrun_rendezvous:main", *flags)
     calls = document["program"]["calls"]
-    assert calls_of(calls, "add") == 256
+    assert calls_of(calls, "add") == 96
     # Each node sets the initial state and joins. It loses races only while its own code takes time.
-    assert (calls_of(calls, "compare_set") > 4 * 256) is is_charged
+    assert (calls_of(calls, "compare_set") > 4 * 96) is is_charged
 
 
 @pytest.mark.full

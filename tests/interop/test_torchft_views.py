@@ -272,8 +272,8 @@ def test_training(torchft: str) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("count", [AT_A_TIME, pytest.param(100, marks=pytest.mark.alone)])
-def test_random_scripts_give_the_views_of_the_real_lighthouse(torchft: str, count: int) -> None:
+def test_random_scripts_give_the_views_of_the_real_lighthouse(torchft: str) -> None:
+    count = AT_A_TIME
     first = 1000 * [Path(torchft).name.startswith(release) for release in TORCHFT].index(True)
     found = compare(torchft, {str(seed): drawn(seed) for seed in range(first, first + count)})
     assert sum(len(played.issued) for played in found) > 2 * count

@@ -205,7 +205,6 @@ def assert_passes(clone: Path, name: str) -> None:
 
 
 @pytest.mark.alone  # beside other tests, noise can leave the gates on CPU time inconclusive
-@pytest.mark.parametrize("name", ["an address packed before", "an import more"])
-def test_a_harmless_change_passes(clone: Path, name: str) -> None:
-    """The study `harmless-changes` checks each of them ten times."""
-    assert_passes(clone, name)
+def test_a_harmless_change_passes(clone: Path) -> None:
+    """The study `harmless-changes` checks each of the changes ten times."""
+    assert_passes(clone, "an import more")

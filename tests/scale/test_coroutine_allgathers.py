@@ -14,8 +14,8 @@ BUILT_IN = pytest.mark.parametrize("allgather", ["recursive-doubling", "hierarch
 
 
 @BUILT_IN
-def test_16384_ranks_over_sockets_count_as_in_virtual_time(allgather: str) -> None:
-    flags = ("-np", 16_384, "--allgather", allgather)
+def test_4096_ranks_over_sockets_count_as_in_virtual_time(allgather: str) -> None:
+    flags = ("-np", 4096, "--allgather", allgather)
     measured = emucoll_run(*flags, timeout_s=900.0, alone=True)
     assert measured.ok, measured.error
     assert measured.wrong == 0

@@ -84,15 +84,7 @@ def assert_ends_soon(world: str, nranks: int, within_s: float, seed: int, folder
 @pytest.mark.full
 @pytest.mark.parametrize("world", WORLDS)
 def test_a_small_run_ends_soon_after_a_signal(world: str, tmp_path: Path) -> None:
+    """The study `interrupts` samples more moments, also of 98,304 ranks on a busy machine."""
     whole_s = whole_run_s(world, SMALL, tmp_path)
     for seed in range(2):
         assert_ends_soon(world, SMALL, whole_s, seed, tmp_path / str(seed))
-
-
-@pytest.mark.full
-@pytest.mark.alone
-@pytest.mark.parametrize("world", WORLDS)
-def test_98304_ranks_on_a_busy_machine_end_soon_after_a_signal(world: str, tmp_path: Path) -> None:
-    """The study `interrupts` samples more moments, up to the end of the run."""
-    with busy_machine():
-        assert_ends_soon(world, FULL, within_s=30.0, seed=0, folder=tmp_path)

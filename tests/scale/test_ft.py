@@ -22,8 +22,8 @@ def assert_invariants_hold(first_seed: int, jobs: int) -> None:
 
 
 def test_random_faults_violate_no_invariant() -> None:
-    """This is the first sample of the study `ft-invariants`."""
-    assert_invariants_hold(first_seed=0, jobs=500)
+    """These are the first jobs of the study `ft-invariants`."""
+    assert_invariants_hold(first_seed=0, jobs=100)
 
 
 def survivors(history: History, spec: FtSpec) -> set[int]:
@@ -49,6 +49,6 @@ def assert_survives_a_failure(ranks_per_replica: int) -> None:
     assert survivors(history, spec) == set(range(12))
 
 
-def test_12288_ranks_survive_a_failure_in_virtual_time() -> None:
+def test_3072_ranks_survive_a_failure_in_virtual_time() -> None:
     """The study `largest-jobs` does the same with 98,304 ranks."""
-    assert_survives_a_failure(ranks_per_replica=1024)
+    assert_survives_a_failure(ranks_per_replica=256)

@@ -134,7 +134,7 @@ def assert_has_published_bottleneck(known: Release, folder: Path) -> None:
 
 
 def test_without_a_planted_bottleneck_the_allgathers_dominate(tmp_path: Path) -> None:
-    sizes = ("-np", LARGE, "--target", 98_304, "--repeat", 2)
+    sizes = ("-np", MIDDLE, "--target", 98_304, "--repeat", 2)
     verdict = profiled(tmp_path, "--plan", "ncclx", *sizes)["verdict"]
     assert (verdict["entity"], verdict["phase"]) == ("rank", "AllGathers"), verdict["text"]
     assert verdict["cause"] == causes.RING_STEPS

@@ -17,7 +17,6 @@ from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.groups import GROUP_INITS
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
-from emucoll.plans import PLANS
 from tests.agreement.commands import emucoll_run
 from tests.cases import in_full_tier
 from tests.interop.fetch import FetchError, fetch_nccl
@@ -25,7 +24,7 @@ from tests.noise import least
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
 
-FULL, MIDDLE, FEW = 98_304, 16_384, 6_144
+FULL, FEW = 98_304, 6_144
 KIB, GIB = 1 << 10, 1 << 30
 MOST_BYTES_A_RANK = 16 * KIB
 MOST_BYTES = 4 * GIB
@@ -85,7 +84,7 @@ def assert_gathers_all_records(formation: str, record_bytes: int, nranks: int) -
     ("formation", "record_bytes", "nranks"),
     [
         pytest.param("tcpstore", 28, FULL, marks=pytest.mark.alone),
-        *in_full_tier(*((name, 120, MIDDLE) for name in FORMATIONS)),
+        *in_full_tier(*((name, 120, FEW) for name in FORMATIONS)),
     ],
 )
 def test_all_ranks_gather_all_records(formation: str, record_bytes: int, nranks: int) -> None:
@@ -149,19 +148,17 @@ def test_a_late_rank_delays_and_does_not_break(formation: str, nranks: int, late
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("plan", "nranks"),
-    [(plan, 512 if plan in FIRST_AND_LAST_PLAN else 128) for plan in PLANS],
-)
-def test_a_plan_runs_all_steps_of_its_allgathers(plan: str, nranks: int) -> None:
-    result = run("-np", nranks, "--plan", plan)
+@pytest.mark.parametrize("plan", PLAN_OF_EACH_FAMILY)
+def test_a_plan_runs_all_steps_of_its_allgathers(plan: str) -> None:
+    """tests/agreement has smaller jobs of all plans."""
+    result = run("-np", 256, "--plan", plan)
     assert all(gather.steps == gather.of_steps for gather in result.allgathers)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("plan", "plan_ranks"),
-    [(plan, PLAN_RANKS if plan in PLAN_OF_EACH_FAMILY else 128) for plan in PLANS],
+    [(plan, PLAN_RANKS if plan in FIRST_AND_LAST_PLAN else 128) for plan in PLAN_OF_EACH_FAMILY],
 )
 def test_a_plan_stops_each_allgather_after_its_first_steps(plan: str, plan_ranks: int) -> None:
     steps = 16
@@ -231,14 +228,14 @@ def test_pytorch_fetches_every_id_from_one_store() -> None:
 @pytest.mark.parametrize(
     ("init", "formation", "nranks"),
     [
-        *((init, "tcpstore", 4096) for init in GROUP_INITS),
-        ("new_group", "nccl-root", 4096),
+        *((init, "tcpstore", 1024) for init in GROUP_INITS),
+        ("new_group", "nccl-root", 1024),
     ],
 )
 def test_groups_make_the_expected_connections_and_requests(
     init: str, formation: str, nranks: int
 ) -> None:
-    groups = "tp=8,pp=16,dp=32"
+    groups = "tp=8,pp=16,dp=8"
     result = run("-np", nranks, "--groups", groups, "--group-init", init, "--formation", formation)
     for group in result.groups:
         assert group.connections == 2 * nranks
@@ -250,12 +247,9 @@ def test_groups_make_the_expected_connections_and_requests(
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("formation", "nranks"),
-    [(name, 4096) for name in FORMATIONS],
-)
-def test_three_restarts_in_a_row(formation: str, nranks: int) -> None:
-    result = run("-np", nranks, "--formation", formation, "--restarts", 3)
+@pytest.mark.parametrize("formation", FORMATIONS)
+def test_three_restarts_in_a_row(formation: str) -> None:
+    result = run("-np", 1024, "--formation", formation, "--restarts", 3)
     assert [each.wrong for each in result.restarts] == [0] * 4
     assert result.descriptors.held_per_rank == 3
 

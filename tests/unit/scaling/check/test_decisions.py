@@ -167,6 +167,16 @@ def test_a_hang_of_separate_processes_names_the_line_and_the_hash_seed(name: str
     assert "mine.py:9" in note and "PYTHONHASHSEED" in note
 
 
+def test_a_failure_of_both_sides_is_given_with_its_smallest_job() -> None:
+    limits = decide(recorded.load("program-both-need-whole-hosts")).limits
+    [limit] = (text for text in limits if "The smallest is" in text)
+    assert "-np 1 " in limit and "AssertionError" in limit
+
+
+def test_a_shorter_timeout_is_mentioned_without_a_skew() -> None:
+    assert "--start-skew" in " ".join(decide(recorded.load("program-late-root")).limits)
+
+
 def test_a_call_that_simulated_ranks_skip_is_named() -> None:
     note = decide(recorded.load("program-package-state")).gates[0].note
     assert "calls of get at mine.py:11 is 8 with separate processes" in note
