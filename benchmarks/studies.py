@@ -34,8 +34,16 @@ from tests import growing
 from tests.agreement import test_ft_time
 from tests.agreement.advice import check_advice
 from tests.cli import test_gallery
-from tests.interop import test_growth_laws, test_library_check, test_real_lab, test_real_nccl_lab
-from tests.interop.fetch import fetch_extrap, fetch_torch
+from tests.cli.command import Commands
+from tests.interop import (
+    test_growth_laws,
+    test_library_check,
+    test_real_lab,
+    test_real_nccl_lab,
+    test_recovery,
+    test_torchft_views,
+)
+from tests.interop.fetch import TORCHFT, fetch_extrap, fetch_torch, fetch_torchft
 from tests.planted import barriers, designs, ordinary, own_state, slow_changes
 from tests.planted.draws import drawn
 from tests.real_nccl import debian_nccl
@@ -172,6 +180,21 @@ def _measured_growth(sample: str, _: Path) -> Figures:
     return {"right": verdict is not None and verdict.law == "n²"}
 
 
+def _torchft_views(sample: str, _: Path) -> None:
+    release, first_seed = sample.split()
+    test_torchft_views.assert_random_scripts_agree(str(fetch_torchft(release)), int(first_seed))
+
+
+def _nvrx_search(version: str, folder: Path) -> None:
+    environment = test_recovery.nvrx_environment(folder, is_fixed=version == "fixed")
+    job = "--program", "examples.nvrx_job:main", "-np", 4
+    search = "ft", "fuzz", "--faults", "pause", "--back", "5s", "--seeds", 0, "--budget", "20min"
+    document = test_recovery.document_of(Commands(folder), environment, *search, *job)
+    calls = {call for violation in document["violations"] for call in violation["calls"]}
+    racy = {"ft_rendezvous_barrier.py:665", "ft_rendezvous_barrier.py:2313"}
+    assert (document["ok"], calls) == ((True, set()) if version == "fixed" else (False, racy))
+
+
 def _simulation_cost(options: str, _: Path) -> Figures:
     return {options: scale_studies.cost_among_many("--formation", *options.split())}
 
@@ -251,6 +274,15 @@ ALL_STUDIES = {
         range(0, 2000, test_ft_time.SEEDS_PER_SAMPLE),
         lambda first, _: test_ft_time.assert_times_add_up(int(first)),
     ),
+    "torchft-views": Study(
+        [
+            f"{release} {first_seed}"
+            for first_seed in range(0, 100, test_torchft_views.AT_A_TIME)
+            for release in TORCHFT
+        ],
+        _torchft_views,
+    ),
+    "nvrx-search": Study(("released", "fixed"), _nvrx_search),
     "interrupts": Study(
         [
             f"{world} {nranks} {seed}"

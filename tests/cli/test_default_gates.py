@@ -22,7 +22,7 @@ LOOP = """\
     if rank == 0:
         sum(str(a) == str(b) for a in range(world_size) for b in range(world_size))
 """
-"""At the target, it exceeds the default budget several times even on a fast processor."""
+"""At the target, it exceeds any budget of these tests even on a fast processor."""
 
 
 @pytest.mark.ci
@@ -91,7 +91,8 @@ def test_quadratic_loop_on_rank_0_fails_with_its_line(emucoll: Commands, tmp_pat
         subprocess.run(["git", *words], cwd=top, check=True, capture_output=True)
     (top / "mine.py").write_text(BASE + LOOP)
     files = ("--markdown", "comment.md", "--flame-graph", "difference.svg")
-    ended = emucoll("check", "--program", "mine:main", "--base", "main", *files, "--json", cwd=top)
+    options = ("--program", "mine:main", "--base", "main", "--budget", "10s", *files)
+    ended = emucoll("check", *options, "--json", cwd=top)
     assert ended.document["target_run"]["outcome"] == "not-tried"
     assert ended.exit_code == 1
     failed = [gate for gate in ended.document["gates"] if gate["verdict"] != "pass"]

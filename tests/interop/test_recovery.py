@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from tests.cli.command import CHECKOUT, Commands
-from tests.interop.fetch import FetchError, fetch_nvrx, fetch_safetensors
+from tests.interop.fetch import FetchError, fetch_nvrx, fetch_safetensors, fetch_torch
 from tests.interop.test_torch import emucoll, torch_path
 
 __all__ = ["emucoll", "torch_path"]  # fixtures
@@ -127,31 +127,33 @@ def test_real_agents_fail_in_the_same_way(torch_path, tmp_path: Path) -> None:
     assert "get(RendezvousStoreInfo.MASTER_ADDR_KEY)" in (tmp_path / "replacement.log").read_text()
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("is_fixed", [False, True])
-def test_the_search_finds_nvrxs_reopened_round_until_it_is_fixed(
-    emucoll: Commands, torch_path, tmp_path: Path, is_fixed: bool
-) -> None:
-    try:
-        nvrx, needs = fetch_nvrx()
-    except FetchError as error:
-        pytest.skip(str(error))
+def nvrx_environment(folder: Path, is_fixed: bool) -> dict[str, str]:
+    """NVRx checks whether a round is open, and then opens it. The fix does that in one call."""
+    nvrx, needs = fetch_nvrx()
     if is_fixed:
-        nvrx = shutil.copytree(nvrx, tmp_path / "fixed")
+        nvrx = shutil.copytree(nvrx, folder / "fixed")
         file = nvrx / "nvidia_resiliency_ext/fault_tolerance/ft_rendezvous_barrier.py"
         source = file.read_text()
         for key in ("self.round_done_key", "next_round_done_key"):
             source = source.replace(f'store.set({key}, "0"', f'store.compare_set({key}, "", "0"')
         file.write_text(source)
-    environment = {"PYTHONPATH": f"{torch_path['PYTHONPATH']}:{nvrx}:{needs}"}
-    options = ("--program", "examples.nvrx_job:main", "-np", 4, "--faults", "pause", "--back", "5s")
-    document = document_of(
-        emucoll, environment, "ft", "fuzz", *options, "--seeds", 0, "--budget", "20min"
-    )
-    calls = {call for violation in document["violations"] for call in violation["calls"]}
-    # These are the two places that check whether a round is open, and then open it.
-    racy = {"ft_rendezvous_barrier.py:665", "ft_rendezvous_barrier.py:2313"}
-    assert (document["ok"], calls) == ((True, set()) if is_fixed else (False, racy))
+    return {"PYTHONPATH": f"{fetch_torch()}:{nvrx}:{needs}"}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_fixed", [False, True])
+def test_a_pause_reopens_nvrxs_round_until_that_is_fixed(
+    emucoll: Commands, tmp_path: Path, is_fixed: bool
+) -> None:
+    """The study `nvrx-search` tries all pauses."""
+    try:
+        environment = nvrx_environment(tmp_path, is_fixed)
+    except FetchError as error:
+        pytest.skip(str(error))
+    job = "-np", 4, "--program", "examples.nvrx_job:main", "--ranks-per-host", 1
+    pause = "--inject", "rank=1:pause@ft_rendezvous_barrier.py:665,back=5s"
+    document = document_of(emucoll, environment, "run", *job, "--world", "virtual", *pause)
+    assert document["ok"] if is_fixed else "RendezvousClosedError" in document["error"]["what"]
 
 
 HOSTED = """

@@ -7,7 +7,6 @@ import random
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -271,9 +270,13 @@ def test_training(torchft: str) -> None:
         assert 3 <= result.issued[-1].epoch <= 5
 
 
+def assert_random_scripts_agree(torchft: str, first_seed: int) -> None:
+    seeds = range(first_seed, first_seed + AT_A_TIME)
+    found = compare(torchft, {str(seed): drawn(seed) for seed in seeds})
+    assert sum(len(played.issued) for played in found) > 2 * len(seeds)
+
+
 @pytest.mark.full
 def test_random_scripts_give_the_views_of_the_real_lighthouse(torchft: str) -> None:
-    count = AT_A_TIME
-    first = 1000 * [Path(torchft).name.startswith(release) for release in TORCHFT].index(True)
-    found = compare(torchft, {str(seed): drawn(seed) for seed in range(first, first + count)})
-    assert sum(len(played.issued) for played in found) > 2 * count
+    """These are the first samples of the study `torchft-views`."""
+    assert_random_scripts_agree(torchft, first_seed=0)
