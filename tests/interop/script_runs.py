@@ -44,11 +44,16 @@ def torchrun(nranks: int, shared_imports: Sequence[str] = ()) -> list[str]:
     if not shared_imports:
         return [sys.executable, "-m", "torch.distributed.run", *options]
     modules = ["torch.distributed.run", *shared_imports]
-    code = (
-        f"import multiprocessing; multiprocessing.set_forkserver_preload({modules}); "
-        "import torch.distributed.run; torch.distributed.run.main()"
-    )
-    return [sys.executable, "-c", code, *options, "--run-path", "--start-method=forkserver"]
+    code = f"""
+        import multiprocessing.util, tempfile, torch.distributed.run
+        tempfile.tempdir = "/tmp"  # a test's TMPDIR may be too long for the server's socket
+        multiprocessing.util.get_temp_dir()
+        tempfile.tempdir = None
+        multiprocessing.set_forkserver_preload({modules})
+        torch.distributed.run.main()
+    """
+    options += ["--run-path", "--start-method=forkserver"]
+    return [sys.executable, "-c", textwrap.dedent(code), *options]
 
 
 class Scripts:
