@@ -8,6 +8,7 @@ those of one run are found among all others, published or not.
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -17,6 +18,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from emucoll.harness.scaling.check.checkouts.forkserver_client import ForkedCommand
 from tests.forked import forks
@@ -153,6 +156,7 @@ class Running:
 
     def kill(self) -> None:
         """Leave nothing behind, whatever a test found."""
+        orphaned = _socket_folders(self.processes())  # no process survives to remove them
         if self.process.poll() is None:
             send(self.process.pid, signal.SIGKILL)
         while left := self.processes():
@@ -160,6 +164,8 @@ class Running:
                 send(pid, signal.SIGKILL)
             self.process.wait(PATIENCE_S)
         self.process.wait(PATIENCE_S)
+        for folder in orphaned:
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 class Commands:
@@ -214,6 +220,15 @@ def is_sampled_run(pid: int) -> bool:
         *_, flag, module, _ = [b"", b"", *Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")]
         return flag == b"-m" and module.endswith(b"child.process")
     return False
+
+
+def _socket_folders(pids: list[int]) -> set[str]:
+    """Return the fork servers' folders in /tmp, which they use since a test's TMPDIR is long."""
+    arguments = []
+    for pid in pids:
+        with suppress(psutil.Error):
+            arguments += psutil.Process(pid).cmdline()
+    return {argument for argument in arguments if argument.startswith("/tmp/pymp-")}
 
 
 def _all_pids() -> set[int]:

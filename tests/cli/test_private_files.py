@@ -2,7 +2,6 @@
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import textwrap
@@ -12,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.cli.command import Commands, Ended, send
+from tests.cli.command import Commands, Ended
 from tests.interop.script_runs import torch_environment
 from tests.namespaces import (
     AS_ORDINARY_USER,
@@ -208,8 +207,7 @@ def test_a_killed_command_has_changed_nothing(
     harmed.parent.mkdir()
     with job.commands.start(*arguments, **job.options(*arguments)) as running:
         running.until(harmed.exists)
-        for pid in running.processes():
-            send(pid, signal.SIGKILL)
+        running.kill()
     job.assert_unchanged()
     del job.variables["HAS_HARMED"]
     assert job.command("doctor", "-np", 2, *KINDS["program"]).exit_code == 0

@@ -8,10 +8,8 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
 
-import psutil
 import pytest
 
 from tests.cli.command import send
@@ -105,15 +103,6 @@ def test_each_run_of_a_command_starts_from_the_real_checkpoint(
     job.assert_unharmed()
 
 
-def socket_folders(pids: list[int]) -> set[str]:
-    """Return the fork servers' folders in /tmp, which they use since a test's TMPDIR is long."""
-    arguments = []
-    for pid in pids:
-        with suppress(psutil.Error):
-            arguments += psutil.Process(pid).cmdline()
-    return {argument for argument in arguments if argument.startswith("/tmp/pymp-")}
-
-
 @pytest.mark.full
 @pytest.mark.parametrize("command", ["run", "profile", "sweep", "check"])
 def test_a_command_that_ends_at_a_random_moment_harms_nothing(command: str, tmp_path: Path) -> None:
@@ -135,13 +124,11 @@ def test_a_command_that_ends_at_a_random_moment_harms_nothing(command: str, tmp_
 
             running.until(is_saving)
             time.sleep(chance.uniform(0, 3))  # any moment has to do
-            pids = running.processes() if ending == "kill all" else [running.process.pid]
-            orphaned = socket_folders(running.processes())  # nothing survives to remove them
-            for pid in pids:
-                send(pid, signal.SIGINT if ending == "ctrl-c" else signal.SIGKILL)
-            running.process.wait()
-        for folder in orphaned:
-            shutil.rmtree(folder, ignore_errors=True)
+            if ending == "kill all":
+                running.kill()
+            else:
+                send(running.process.pid, signal.SIGINT if ending == "ctrl-c" else signal.SIGKILL)
+                running.process.wait()
         job.assert_unharmed()
 
 

@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from emucoll.harness.runtime.layer.copying import MAX_COPIED_BYTES
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.overlay import confining
 from emucoll.harness.runtime.layer.view import Confinement
+from tests.cases import in_full_tier
 from tests.unit.runtime.layer.folders import contents, make, options_for_child, run
 
 pytestmark = pytest.mark.usefixtures("either_way")
@@ -22,7 +24,7 @@ WORK = "work"
 """The operations run in this subfolder of the job. They can move a link to `../b` up into it, and
 that must still lead to a place that the overlay covers, and that the twin does not share.
 """
-SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(4, 60))]
+SEEDED = list(zip(range(60), cycle(("confined", "landlocked", "unconfined"))))
 
 
 def observe(folder: Path, seed: str, count: int, *layers: Layer, **options: Any) -> list[str]:
@@ -40,8 +42,9 @@ def new_layer(folder: Path, below: Layer | None = None) -> Layer:
 
 
 @pytest.mark.ci
-@pytest.mark.sampled
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(
+    ("seed", "either_way"), [*SEEDED[:5], *in_full_tier(*SEEDED[5:])], indirect=["either_way"]
+)
 def test_random_operations_observe_what_the_kernel_shows(
     job: Path, seed: int, either_way: str
 ) -> None:
