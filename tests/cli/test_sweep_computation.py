@@ -53,19 +53,22 @@ def fails_at_target(store, rank, n):
 
 
 @pytest.mark.full
-def test_a_slow_formation_and_a_slow_allgather_are_extrapolated_with_their_line(
-    emucoll: Commands, tmp_path: Path
+@pytest.mark.parametrize(
+    "designs",
+    [
+        "--formation tcpstore,own:SlowLater --allgather ring-bidir",
+        "--formation tcpstore --allgather ring-bidir,own:slow",
+    ],
+)
+def test_a_slow_formation_or_allgather_is_extrapolated_with_its_line(
+    emucoll: Commands, tmp_path: Path, designs: str
 ) -> None:
     (tmp_path / "own.py").write_text(OWN)
     flags = "-np", 8, "--world", "virtual", "--target", 16384, "--budget", "10s", "--json"
-    designs = "--formation", "tcpstore,own:SlowLater", "--allgather", "ring-bidir,own:slow"
-    rows = emucoll("sweep", *flags, *designs, cwd=tmp_path).document["ranking"]
-    by_name = {row["of"]: row for row in rows}
-    plain = by_name.pop("tcpstore ring-bidir")
-    assert plain["is_best"] and not plain["computing_s"] and len(by_name) == 3
-    for slow in by_name.values():
-        assert slow["extrapolated_from"] and slow["computing_s"] and slow["failure"] is None
-        assert "at own.py:5" in slow["unfinished"]
+    plain, slow = emucoll("sweep", *flags, *designs.split(), cwd=tmp_path).document["ranking"]
+    assert plain["of"] == "tcpstore ring-bidir" and plain["is_best"] and not plain["computing_s"]
+    assert slow["extrapolated_from"] and slow["computing_s"] and slow["failure"] is None
+    assert "at own.py:5" in slow["unfinished"]
 
 
 def rank_programs(emucoll: Commands, folder: Path, programs: str, budget: str) -> Any:

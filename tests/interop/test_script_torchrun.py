@@ -119,7 +119,7 @@ def test_the_outcome_is_that_of_torchrun(name: str, is_broken: bool, tmp_path: P
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
         real = run_under_torchrun(scripts.folder, script, port, forks=name not in NEED_OWN_JOB)
-    assert (real.returncode != 0) == is_broken, real.stderr
+    assert (real.returncode != 0) == ("ChildFailedError" in real.stderr) == is_broken, real.stderr
     environment = torch_environment() | {"UNUSED_PORT": str(port)}
     ended = scripts.command("run", "-np", NRANKS, "--script", script, env=environment)
     assert ended.exit_code == is_broken, ended.document["error"]
