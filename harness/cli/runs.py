@@ -57,9 +57,14 @@ def runs(_: Invocation, directory: str | None, failed: bool, **filters: Any) -> 
     if failed:
         wanted["ok"] = (False,)
     # With --in, only that directory is listed.
-    past_runs = History().entries() if directory is None else []
+    past_runs, warnings = [], []
+    if directory is None:
+        past_runs = History().entries()
+        warnings = History().warn_of_unlisted(entry.id for entry in past_runs)
     directory = DEFAULT_FOLDER if directory is None else directory
-    result = RunsResult(ok=True, directory=directory, history=filter_runs(past_runs, wanted))
+    result = RunsResult(
+        ok=True, warnings=warnings, directory=directory, history=filter_runs(past_runs, wanted)
+    )
     # A folder without a sweep is an error only if the history is empty as well.
     if not past_runs or os.path.exists(os.path.join(directory, INDEX_FILE)):
         # `of` is the number of all stored runs, of which `runs` passed the filters.

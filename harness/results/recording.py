@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
+from numpy.lib.npyio import NpzFile
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.file_names import RECORDING_FILE
@@ -41,7 +42,7 @@ def load_recording(directory: str) -> Recording | None:
     if not is_file(path):
         return None
     try:
-        with path.open("rb") as file, np.load(file, allow_pickle=False) as archive:
+        with path.open("rb") as file, NpzFile(file) as archive:
             # Each process's samples are stored as `series.PROCESS.COLUMN`, the columns of the
             # ranks' spans under their own names, and the servers' spans as `served.COLUMN`.
             series: dict[str, dict[str, npt.NDArray[np.float64]]] = {}

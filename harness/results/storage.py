@@ -27,6 +27,7 @@ from typing import Any, BinaryIO
 import msgspec
 import numpy as np
 import numpy.typing as npt
+from numpy.lib.npyio import NpzFile
 
 from emucoll.errors import ErrorCode, UsageError
 from emucoll.harness.exit_codes import INTERRUPT_SIGNALS
@@ -358,7 +359,7 @@ def load(directory: str | os.PathLike[str]) -> tuple[RunResult, dict[str, npt.ND
     try:
         result = from_json((path / RESULT_FILE).read_bytes())
         # The file is opened here, because numpy would leave it open if the archive is damaged.
-        with (path / RANKS_FILE).open("rb") as file, np.load(file, allow_pickle=False) as packed:
+        with (path / RANKS_FILE).open("rb") as file, NpzFile(file) as packed:
             ranks = {phase: packed[phase] for phase in packed.files}
     except UsageError as error:
         raise UsageError(f"{_quoted(path / RESULT_FILE)}: {error}") from error

@@ -1,6 +1,7 @@
 """`emucoll compare` by the real command: what it prints, its document, bad input, exit codes."""
 
 import json
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -110,6 +111,15 @@ def test_a_truncated_result_is_refused(run: Path, tmp_path: Path) -> None:
     refused = in_process("compare", cut, EXAMPLE, "--json")
     assert refused.exit_code == 2
     assert "looks like a result of emucoll, but is truncated or corrupt" in refused.error["what"]
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff\x00garbage", b"{"])
+def test_a_damaged_result_in_its_folder_is_not_taken_for_logs(
+    run: Path, tmp_path: Path, content: bytes
+) -> None:
+    (shutil.copytree(run, tmp_path / "copy") / "result.json").write_bytes(content)
+    refused = in_process("compare", run, tmp_path / "copy", "--json")
+    assert (refused.exit_code, "truncated or corrupt" in refused.error["what"]) == (2, True)
 
 
 def test_logs_alone_are_described() -> None:

@@ -75,6 +75,9 @@ def test_sweeps_are_listed_first_and_not_kept(
     assert b"0 OK" in emucoll("show", good["id"][:6], cwd=tmp_path).out
     assert b"FAILED" in emucoll("show", "last", cwd=tmp_path).out
     assert f"run {good['id']}".encode() in emucoll("history").out
+    (state / "runs" / good["id"] / "entry.json").write_text("{")
+    assert f"left out: {good['id']}".encode() in emucoll("runs", cwd=tmp_path).out
+    assert b"0 OK" in emucoll("show", good["id"], cwd=tmp_path).out
     both = emucoll("report", good["id"], "last", "--json").document
     assert both["sections"] == ["verdict", "differences", "time", "counts"]
     refused = emucoll("report", "last", "out/sweep", "--json", cwd=tmp_path)

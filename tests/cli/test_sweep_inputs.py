@@ -158,6 +158,26 @@ def test_a_folder_that_was_taken_for_installed_packages_resumes(
     assert "helpers/prefix.py has changed" in emucoll(*command, "2,3", cwd=folder).error["what"]
 
 
+def test_a_damaged_or_newer_file_keeps_a_sweep_from_resuming_and_stays(project: Path) -> None:
+    command = *SWEEP.split(), "--no-project", "-np", 2
+    assert in_process(*command, cwd=project).exit_code == 0
+    result, (listing,) = project / "kept/result.json", project.glob("kept/runs/*/inputs.json")
+    for file, damage, cause in (
+        (result, lambda text: text[:-20], "truncated"),
+        (result, lambda text: text.replace("emucoll.sweep/1", "emucoll.sweep/2"), "sweep/2"),
+        (result, lambda text: text.replace('"ok": true', '"ok": 7'), "Expected `bool`"),
+        (listing, lambda text: text[:-20], "inputs.json"),
+    ):
+        whole = file.read_text()
+        file.write_text(damaged := damage(whole))
+        refused = in_process(*command, cwd=project)
+        assert (refused.exit_code, file.read_text()) == (2, damaged)
+        assert cause in refused.error["what"]
+        file.write_text(whole)
+    result.unlink()
+    assert in_process(*command, cwd=project).exit_code == 0
+
+
 def test_a_module_that_was_edited_after_its_import_is_refused(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

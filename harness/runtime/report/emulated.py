@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from statistics import median
 
 from emucoll.formation.lookup import LARGE_SHARE_OF_LOOKUP, PROVIDE_ADDRESSES
-from emucoll.harness.formatting import format_bytes, format_duration, pluralize
+from emucoll.harness.formatting import format_bytes, format_duration, join_words, pluralize
 from emucoll.harness.report.common import describe_environment, describe_saving
 from emucoll.harness.report.model import Block, Missing, Report, Section, Statement, labelled
 from emucoll.harness.report.terminal import text_lines
@@ -30,7 +30,6 @@ _MILD_WARNINGS = (
     *("start-window", "saturated-both-ways", "no-barrier"),
     *("backlog_store", "backlog_root", "store-not-kept", "not-compiled"),
 )
-_WAITS_FOR_EMUCOLL = ("admission", *EMUCOLL_ONLY_PHASES)
 _WARNINGS_IN_VERDICT = ("steps",)
 """The warnings that the verdict of a successful run makes needless."""
 
@@ -176,11 +175,8 @@ class RunReporter:
 
     def highlights(self) -> list[Statement]:
         """Return what stands out in the run."""
-        # For emulated ranks, `rest` is the time between phases, in which a worker runs its other
-        # ranks. A program also runs its own code then. In a real library, it is a timer of NCCL.
         is_emulated = self.workload.uses_workers
-        ignored = [REST] if is_emulated and self.workload.forms_ring else []
-        result, phase = self.result, largest_phase(self.result, ignored)
+        result, phase = self.result, largest_phase(self.result, self._waits_for_emucoll())
         if phase is None or phase.mean_s is None or not result.mean_total_s:
             return []
         time, share = format_duration(phase.mean_s), f"{phase.mean_s / result.mean_total_s:.0%}"
@@ -190,6 +186,15 @@ class RunReporter:
         elif any(part.within == phase.name for part in result.phases):
             text += " That does not include the phases within it."
         return [Statement("longest", text)]
+
+    def _waits_for_emucoll(self) -> list[str]:
+        """Return the run's phases that no real job has."""
+        names = ["admission", *EMUCOLL_ONLY_PHASES]
+        # For emulated ranks, `rest` is the time between phases, in which a worker runs its other
+        # ranks. A program also runs its own code then. In a real library, it is a timer of NCCL.
+        if self.workload.uses_workers and self.workload.forms_ring:
+            names.append(REST)
+        return [phase.name for phase in self.result.phases if phase.name in names]
 
     def notes(self) -> Iterator[str]:
         """Yield the ways in which the run's times differ from a real cluster's."""
@@ -244,9 +249,8 @@ class RunReporter:
             why = "The run ended before the ranks reported their phases."
             return Missing.after_failure("time", why, command)
         blocks = [self.time_table(), self._formation_rate(), repeats_table(self.repeated_times())]
-        for phase in self.result.phases:
-            if phase.name in _WAITS_FOR_EMUCOLL:
-                blocks.append(f"Only emucoll has {phase.name}, so it never counts as the longest.")
+        if waits := self._waits_for_emucoll():
+            blocks.append(f"The longest phase is chosen without {join_words(waits)}.")
         return Section("time", "Time by phase", blocks)
 
     def time_table(self) -> Block:

@@ -61,7 +61,7 @@ def phases_chart(result: RunResult, colours: Colours) -> Chart:
         )
     figure = charts.figure(
         traces,
-        "seconds per rank (the bar is the mean)",
+        "mean seconds per rank",
         yaxis=charts.ROWS_FROM_TOP | {"tickvals": rows, "ticktext": ticks},
         legend=charts.LEGEND_ABOVE,
         margin={"t": 40},

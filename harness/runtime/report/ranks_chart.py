@@ -76,9 +76,9 @@ def _notable_ranks(recording: Recording, awaited_ranks: Sequence[int]) -> dict[s
     total does not tell who was slow, since one that starts early waits longest.
     """
     ranks, totals_s = rank_totals_s(recording, excluded_phases=(START_SKEW,))
-    named = [("held up the run: ", rank) for rank in awaited_ranks[:_MAX_AWAITED]]
+    named = [("held up the run:<br>", rank) for rank in awaited_ranks[:_MAX_AWAITED]]
     named += [
-        ("last to finish: ", int(recording.rank[recording.end.argmax()])),
+        ("last to finish:<br>", int(recording.rank[recording.end.argmax()])),
         ("median: ", extreme_ranks(ranks, totals_s).get("median", 0)),
         ("", 0),
     ]

@@ -26,7 +26,7 @@ from emucoll.harness.results.schema import AllGather, BringUp, Group, Host, Phas
 
 _OUTSIDE_NOTES = {
     "admission": " In admission, a rank waits for its turn to start.",
-    "loop": " The row `loop` shows the CPU time of the workers' event loops.",
+    "loop": " The row named loop shows the CPU time of the workers' event loops.",
 }
 _MODE_MEANINGS = {
     "lockstep": "the ranks exchange blocks one step at a time",
@@ -101,7 +101,9 @@ def deliveries_table(gathers: Sequence[AllGather]) -> Block:
             notes.append(f"{gather.name}: {as_sentence(gather.note)}")
     modes = {word for gather in gathers for word in (gather.flow, gather.frames)}
     legend = " ".join(
-        f"With `{mode}`, {meaning}." for mode, meaning in _MODE_MEANINGS.items() if mode in modes
+        f"In the mode {mode}, {meaning}."
+        for mode, meaning in _MODE_MEANINGS.items()
+        if mode in modes
     )
     return [
         Table(head, rows),

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.codec import decode, from_json, read_schema_name
-from emucoll.harness.results.file_names import RESULT_FILE
+from emucoll.harness.results.file_names import RANKS_FILE, RESULT_FILE
 from emucoll.harness.results.saving import recover_directory
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.scaling.sweep.schema import SweepResult
@@ -126,10 +126,12 @@ def _load_result(path: Path) -> RunResult | SweepResult | None:
         is_directory = file is not path
         if not file.is_file() and (is_directory or file.exists()):
             return None  # a directory of logs, or a pipe, which can be read only once
+        # Other programs write a result.json beside their logs, too.
+        is_surely_result = any((path / name).exists() for name in (RANKS_FILE, INDEX_FILE))
         with file.open("rb") as stream:
             # A log may be huge, so read on only if the file begins like JSON.
             start = stream.read(64).lstrip()
-            if not start.startswith(b"{"):
+            if not start.startswith(b"{") and not is_surely_result:
                 return None
             data = start + stream.read(MAX_RESULT_BYTES)
     except FileNotFoundError:
@@ -140,7 +142,7 @@ def _load_result(path: Path) -> RunResult | SweepResult | None:
     try:
         schema = read_schema_name(data)
     except UsageError:
-        if _RESULT_START.match(data):
+        if is_surely_result or _RESULT_START.match(data):
             text = f"{str(path)!r} looks like a result of emucoll, but is truncated or corrupt"
             raise UsageError(text) from None
         return None  # a log may begin with a brace

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from emucoll.errors import UsageError
 from emucoll.harness.results.changed_plans import changed_plan_warnings
 from emucoll.harness.results.metrics import extract_metrics, is_count
-from emucoll.harness.results.schema import Repeat, RunResult, RunWarning
+from emucoll.harness.results.schema import Repeat, RunResult
 from emucoll.harness.scaling.history.schema import HistoryResult, Point, Series
 from emucoll.harness.scaling.history.store import History
 from emucoll.harness.scaling.sweep.schema import PastRun
@@ -48,14 +48,13 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
     # A series is the runs of one spec and size, in one repository and on one kind of machine.
     values_by_series: dict[_SeriesKey, dict[PastRun, list[float]]] = {}
     entries = history.entries()
-    # These runs have a stored result, but no readable entry in the list.
-    unreadable = set(history.library.ids()) - {entry.id for entry in entries}
+    readable = {entry.id for entry in entries}
     results: list[RunResult] = []
     for entry in filter_runs(entries, {**wanted, "ok": (True,)}):
         try:
             result = history.library.load(entry.id)
         except UsageError:  # it was dropped meanwhile, or is damaged
-            unreadable.add(entry.id)
+            readable.remove(entry.id)
             continue
         metrics = extract_metrics(result)
         known_metrics.update(metrics)
@@ -88,9 +87,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
         )
         for key, values_by_run in values_by_series.items()
     ]
-    text = f"Some runs cannot be read, and are left out: {', '.join(sorted(unreadable)[:8])}."
-    warnings = [RunWarning(code="damaged", text=text)] if unreadable else []
-    warnings += changed_plan_warnings(results)
+    warnings = history.warn_of_unlisted(readable) + changed_plan_warnings(results)
     return HistoryResult(ok=True, warnings=warnings, metric=metric, unit=unit, series=series)
 
 

@@ -8,6 +8,7 @@ import os
 import re
 import secrets
 import shutil
+from collections.abc import Iterable
 from contextlib import suppress
 from statistics import median
 
@@ -16,7 +17,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.file_names import RESULT_FILE
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.state import STATE_VARIABLE, state_folder
 from emucoll.harness.scaling.sweep.schema import Commit, PastRun
 from emucoll.harness.scaling.sweep.store import (
@@ -110,14 +111,23 @@ class History:
                     entries.append(msgspec.json.decode(file.read_bytes(), type=PastRun))
         return sorted(entries, key=lambda entry: entry.finished_at)
 
+    def warn_of_unlisted(self, listed: Iterable[str]) -> list[RunWarning]:
+        """Return a warning if runs are stored besides those with these ids."""
+        if not (others := sorted(set(self._stored_ids()) - set(listed))):
+            return []
+        text = f"Some runs cannot be read, and are left out: {', '.join(others[:8])}."
+        return [RunWarning(code="damaged", text=text)]
+
+    def _stored_ids(self) -> list[str]:
+        return [file.parent.name for file in self._runs_folder.glob(f"*/{RESULT_FILE}")]
+
     def find(self, prefix: str) -> str | None:
         """Return the id that begins with `prefix`, or the newest for `last`; None if there is no
         such run. Raises UsageError if there are several.
         """
-        ids = [entry.id for entry in self.entries()]
         if prefix == LAST:
-            return ids[-1] if ids else None
-        matches = [run_id for run_id in ids if prefix and run_id.startswith(prefix)]
+            return entries[-1].id if (entries := self.entries()) else None
+        matches = [run_id for run_id in self._stored_ids() if prefix and run_id.startswith(prefix)]
         if len(matches) > 1:
             raise ambiguous_id_error(prefix, matches)
         return matches[0] if matches else None

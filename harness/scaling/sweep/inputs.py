@@ -169,12 +169,17 @@ class SweptInputs:
         return files
 
     def _load(self, run_id: str) -> list[InputFile] | None:
-        """Return the files of a stored run; None if their list is missing or damaged."""
+        """Return the files of a stored run; None if it has no list. Raises UsageError."""
+        path = Path(self._library.folder(run_id), INPUTS_FILE)
         try:
-            data = Path(self._library.folder(run_id), INPUTS_FILE).read_bytes()
-            return msgspec.convert(json.loads(data), list[InputFile])
-        except OSError, ValueError, msgspec.ValidationError:
+            return msgspec.convert(json.loads(path.read_bytes()), list[InputFile])
+        except FileNotFoundError:
             return None
+        except (OSError, ValueError, msgspec.ValidationError) as error:
+            raise UsageError(
+                f"cannot read {path}: {error}\nIt lists the files from which the run was made. "
+                "Remove the run's folder, and --resume will make that run again."
+            ) from error
 
 
 def _read_files(paths_by_name: Mapping[str, str]) -> list[InputFile]:

@@ -6,6 +6,7 @@ from datetime import datetime
 from msgspec.structs import asdict
 
 from emucoll.harness.formatting import pluralize
+from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.model import Block, Line, Row, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.scaling.sweep.schema import PastRun, RunsResult, StoredRun
@@ -26,7 +27,7 @@ def render_runs(result: RunsResult) -> str:
         rows = [_history_row(run) for run in result.history]
         parts.append(_runs_table((*head, "commit", "kind", "workload"), rows, result.history))
         parts.append(f"{pluralize(len(rows), 'run')} from the history")
-    return render_text(parts)
+    return render_text([*parts, warning_notes(result)])
 
 
 def _stored_runs_table(head: tuple[str, ...], runs: Sequence[StoredRun]) -> Table:

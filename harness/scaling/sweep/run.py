@@ -85,6 +85,8 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
                 f"{spec.out} already contains {pluralize(len(stored_ids), 'run')}. Add --resume to "
                 "continue that sweep, or choose another --out."
             )
+        if resume:
+            library.check_sweep_result()
         to_repeat = real_libraries.review_stored(list_points(spec), library)
         notices = inputs.check_stored(list_points(spec))
         # A point is one run of the sweep. It is in the library once its result is saved.

@@ -14,10 +14,10 @@ from pathlib import Path
 import msgspec
 
 from emucoll.errors import ErrorCode, UsageError
-from emucoll.harness.results.codec import from_json
+from emucoll.harness.results.codec import decode, from_json, read_schema_name
 from emucoll.harness.results.file_names import RESULT_FILE
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.scaling.sweep.schema import StoredRun
+from emucoll.harness.scaling.sweep.schema import StoredRun, SweepResult
 from emucoll.harness.spec.text_files import is_file
 
 INDEX_FILE = "index.sqlite"
@@ -92,6 +92,22 @@ class RunLibrary:
             raise UsageError(f"cannot read {path}: {error.strerror}") from None
         except UsageError as error:
             raise UsageError(f"{path}: {error}") from error
+
+    def check_sweep_result(self) -> None:
+        """Raise UsageError if the sweep's own result, which resuming would replace, is damaged or
+        has a newer format.
+        """
+        if not is_file(path := self._path / RESULT_FILE):
+            return
+        try:
+            data = path.read_bytes()
+            if read_schema_name(data).split("/")[0] == SweepResult.schema.split("/")[0]:
+                decode(data, SweepResult)
+        except OSError as error:
+            raise UsageError(f"cannot read {path}: {error.strerror}") from None
+        except UsageError as error:
+            advice = "Move that file away, and --resume will make it again from the saved runs."
+            raise UsageError(f"{path}: {error}\n{advice}") from error
 
     # -- the index
 

@@ -291,7 +291,7 @@ def test_emucolls_own_barrier_is_no_verdict(tmp_path: Path) -> None:
     write_report(str(run_in(tmp_path, told, recorded=False)))
     text = " ".join(read(tmp_path).words)
     assert "longest phase was bootstrap.ring, with 3 s or 33% of a rank's time" in text
-    assert "Only emucoll has bootstrap.barrier, so it never counts as the longest." in text
+    assert "longest phase is chosen without bootstrap.barrier." in text
 
 
 @pytest.mark.parametrize(
@@ -348,7 +348,7 @@ def test_the_single_ranks_begin_with_one_that_held_up_the_run(tmp_path: Path) ->
     written = write_report(str(run_in(tmp_path, whole_run())))
     rows = {row for trace in read(tmp_path).figures["lanes"]["data"] for row in trace["y"]}
     assert {segment.who for segment in written.critical_path} == {"rank 49"}
-    assert "held up the run: rank 49" in rows
+    assert "held up the run:<br>rank 49" in rows
 
 
 def test_flame_widths_are_the_sampled_times(tmp_path: Path) -> None:
