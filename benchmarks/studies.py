@@ -21,6 +21,8 @@ from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+
 from benchmarks import scale_studies, time_left
 from benchmarks.many_workers import cpu_per_worker_among_1000
 from benchmarks.resume import STUDIES, collect
@@ -57,6 +59,8 @@ from tests.scale import (
 )
 from tests.scale.test_advice_at_scale import JOBS as ADVISED_JOBS
 from tests.scale.test_planted import PLANTED_CASES, RELEASES
+from tests.unit.programs import test_direct_connection
+from tests.unit.scaling.profile import test_large_jobs
 from tests.unit.scaling.profile.small_profiles import small_profile
 from tests.unit.sharing.test_generated import SEEDS, assert_sharing_is_invisible
 
@@ -180,6 +184,22 @@ def _measured_growth(sample: str, _: Path) -> Figures:
     return {"right": verdict is not None and verdict.law == "n²"}
 
 
+def _timed_copy(*_: object) -> Figures:
+    planted = test_large_jobs.PLANTED
+    program = (
+        f"import time; from {planted} import append_records; began_s = time.thread_time(); "
+        "append_records(b'', range(3072)); print(time.thread_time() - began_s)"
+    )
+    alone_s = float(subprocess.check_output([sys.executable, "-c", program]))
+    found = test_large_jobs.slowest_computation(3072, allgather=f"{planted}:bruck")
+    return {"right": test_large_jobs.is_within(3, found.at_target, alone_s)}
+
+
+def _direct_connection(first_seed: str, _: Path) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        test_direct_connection.compare(range(int(first_seed), int(first_seed) + 50), patch)
+
+
 def _torchft_views(sample: str, _: Path) -> None:
     release, first_seed = sample.split()
     test_torchft_views.assert_random_scripts_agree(str(fetch_torchft(release)), int(first_seed))
@@ -227,6 +247,8 @@ ALL_STUDIES = {
         _measured_growth,
         {"right": (1.0, 1.0)},
     ),
+    "timed-copy": Study(range(5), _timed_copy, {"right": (1.0, 1.0)}),
+    "direct-connection": Study(range(0, 450, 50), _direct_connection),
     "advice": Study(ADVISED_JOBS, _advice),
     "time-left": Study(time_left.JOBS, lambda job, _: time_left.estimated_over_true(job)),
     "harmless-changes": Study(

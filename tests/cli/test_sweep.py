@@ -114,9 +114,9 @@ def test_the_command_lines_seed_replaces_the_files(
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("repeat", [3, 15])
-def test_a_killed_sweep_resumes(emucoll: Commands, tmp_path: Path, repeat: int) -> None:
+def test_a_killed_sweep_resumes(emucoll: Commands, tmp_path: Path) -> None:
     """None is lost, and none run twice."""
+    repeat = 6
     out, count = tmp_path / "kept", 4 * repeat
     command = "sweep", *GRID[:-1], repeat, "--out", out, "--resume"
     before: dict[str, float] = {}

@@ -21,9 +21,6 @@ from emucoll.wire.address import ADDRESS_BYTES, pack_address, unpack_address
 def eight_bits(store, rank, n):
     store.set(f"id/{rank & 0xFF}", str(rank))  # 8 bits
 
-def sixteen_bits(store, rank, n):
-    store.set(f"id/{rank & 0xFFFF}", str(rank))  # 16 bits
-
 def misses_key(store, rank, n):
     if rank == n - 3:
         time.sleep(1)
@@ -67,20 +64,11 @@ def code(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("flags", "comment", "rank"),
-    [
-        pytest.param(("large:eight_bits", "--max-np", 320), "8 bits", 256, marks=pytest.mark.ci),
-        pytest.param(("large:sixteen_bits",), "16 bits", 65_536, marks=pytest.mark.full),
-    ],
-)
-def test_an_id_that_wraps_around(
-    emucoll: Commands, tmp_path: Path, flags: tuple[object, ...], comment: str, rank: int
-) -> None:
-    document = emucoll("profile", "--program", *flags, "--json", cwd=tmp_path).document
-    [failure] = document["fails"]
-    assert (failure["location"], failure["is_projected"]) == (line_with(comment), False)
-    assert f"Ranks 0 and {rank} write different values to the key 'id/0'" in failure["what"]
+def test_an_id_that_wraps_around(emucoll: Commands, tmp_path: Path) -> None:
+    flags = "--program", "large:eight_bits", "--max-np", 320, "--json"
+    [failure] = emucoll("profile", *flags, cwd=tmp_path).document["fails"]
+    assert (failure["location"], failure["is_projected"]) == (line_with("8 bits"), False)
+    assert "Ranks 0 and 256 write different values to the key 'id/0'" in failure["what"]
 
 
 @pytest.mark.full

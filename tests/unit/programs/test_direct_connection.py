@@ -185,13 +185,8 @@ def compare(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.full
 @pytest.mark.timeout(600)  # a hundred runs, beside the heavy tests of `make test-all`
 def test_random_programs_have_the_same_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This is the first sample of the study `direct-connection`."""
     compare(range(50), monkeypatch)
-
-
-@pytest.mark.full
-@pytest.mark.timeout(1800)
-def test_many_random_programs_have_the_same_results(monkeypatch: pytest.MonkeyPatch) -> None:
-    compare(range(50, 450), monkeypatch)
 
 
 def get_with_ever_longer_timeouts(store: Any, rank: int, world_size: int) -> None:

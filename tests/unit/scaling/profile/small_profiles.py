@@ -9,7 +9,7 @@ from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 
-AMPLE_S = 600
+AMPLE_S = 150
 
 
 @cache

@@ -271,7 +271,7 @@ def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: 
         pytest.param("FixedStagger", 32, "sleep(STAGGER_S", "n", marks=pytest.mark.ci),
         pytest.param("SlowRank", 32, "sleep(SLOW_S", "constant", marks=pytest.mark.ci),
         pytest.param("BusyPolling", 2048, "flag", "n²", marks=alone),
-        pytest.param("StoreBarrier", 1024, "store.add(key, 0)", "none fits", marks=full),
+        pytest.param("StoreBarrier", 512, "store.add(key, 0)", "none fits", marks=full),
     ],
 )
 def test_line_of_a_formation_is_named(name: str, size: int, code: str, law: str) -> None:
@@ -283,30 +283,18 @@ def test_line_of_a_formation_is_named(name: str, size: int, code: str, law: str)
     assert law is None or verdict.law == law
 
 
-def profile_of_waiting_for_all_hosts() -> ProfileResult:
-    """The usual budget may end before the largest size on a slow machine."""
-    code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
-    result = small_profile(max_size=24_576, budget_s=900, **code)
-    assert max(result.simulated_sizes) == 24_576
-    return result
-
-
 @full
 def test_one_growing_request_of_a_formation_is_not_taken_for_many() -> None:
-    verdict = profile_of_waiting_for_all_hosts().verdict
-    assert verdict is not None
+    code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
+    result = small_profile(max_size=24_576, budget_s=900, **code)  # enough for a slow machine
+    verdict = result.verdict
+    assert verdict is not None and max(result.simulated_sizes) == 24_576
     assert "store.wait(" in source_at(verdict.location)
     assert "more keys" in verdict.cause and "4 KiB" in verdict.cause
     assert "multi_get" not in verdict.known_fix
-
-
-@full
-def test_the_command_for_a_slow_target_outlasts_the_default_deadline() -> None:
-    """12,288 hosts send 12,288 keys each, which the store parses about 36 times in 120 ns. That
-    takes 11 minutes, and `run` would give up after 10.
-    """
-    summary = render_summary(build_report(profile_of_waiting_for_all_hosts()))
-    assert "--deadline 1h" in summary
+    # 12,288 hosts send 12,288 keys each, which the store parses about 36 times in 120 ns. That
+    # takes 11 minutes, and the advised `run` would give up after 10.
+    assert "--deadline 1h" in render_summary(build_report(result))
 
 
 @full

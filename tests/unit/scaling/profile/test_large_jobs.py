@@ -2,7 +2,6 @@
 
 import hashlib
 import re
-import subprocess
 import sys
 from pathlib import Path
 from time import thread_time
@@ -21,7 +20,6 @@ from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from tests.installed import CHECKOUT
 from tests.unit.scaling.profile.small_profiles import profile_with_target, small_profile, source_at
 from tests.unit.scaling.profile.test_target import blames, summary_of, target_run_of
 
@@ -66,17 +64,6 @@ def test_a_line_that_small_jobs_find_cheap_is_timed_at_the_target(option: str, n
     found = slowest_computation(2048, **code, **{option: f"{PLANTED}:{name}"})
     assert source_at(found.location).endswith(f"# {name}")
     assert is_within(3, found.at_target, hashing_s(2048))
-
-
-@pytest.mark.full
-def test_a_real_copy_takes_as_long_as_without_emucoll() -> None:
-    program = (
-        f"import time; from {PLANTED} import append_records; began_s = time.thread_time(); "
-        "append_records(b'', range(3072)); print(time.thread_time() - began_s)"
-    )
-    alone_s = float(subprocess.check_output([sys.executable, "-c", program], cwd=CHECKOUT))
-    found = slowest_computation(3072, allgather=f"{PLANTED}:bruck")
-    assert is_within(3, found.at_target, alone_s)
 
 
 @pytest.mark.full
