@@ -8,7 +8,7 @@
 #                      DEBIAN_MIRROR=URL on other systems than Debian)
 #   make test          the quick tests: every module, sockets against virtual time, and every command
 #   make test-ci       the tests that CI adds: 98,304 ranks, the real NCCL and PyTorch, several hosts
-#   make test-all      every test in 8 parts, and `make lint`. PART=3 runs only that part
+#   make test-all      every test, and `make lint`. PART=3 runs only the third of 8 parts
 #   make test-scale    the slower tests that need nothing but this checkout
 #   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P
 #   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root
@@ -27,7 +27,7 @@ PYTHON ?= python3
 SCALE ?= $(EMUCOLL_SCALE)
 PYTEST_ARGS ?=
 PARTS := 8
-PART ?= $(shell seq $(PARTS))
+PART ?=
 BASE ?=
 BENCH_ARGS ?=
 export EMUCOLL_CACHE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/emucoll
@@ -103,15 +103,10 @@ test-ci: DISTRIBUTION = --dist loadfile --no-loadscope-reorder
 test-ci: $(VENV)/.compiled
 	$(call run_tests,tests,ci and not full)
 
+# `python -m tests.parts` reads the durations of a whole run from these reports. Only the legacy format names a test's file.
+test-all: report = $(if $(PART),,--junit-xml build/tests/$(1).xml -o junit_family=legacy)
 test-all: lint $(VENV)/.compiled $(VENV)/.installed-ray
-	@failed=; for part in $(PART); do $(MAKE) --no-print-directory test-part-$$part || failed="$$failed $$part"; done; \
-	test -z "$$failed" || { echo "These parts have failed:$$failed" >&2; exit 1; }
-
-# `python -m tests.parts` reads the durations from these reports. Only the legacy format names a test's file.
-test-part-%: report = --junit-xml build/tests/$*-$(1).xml -o junit_family=legacy
-test-part-%: $(VENV)/.compiled $(VENV)/.installed-ray
-	@echo "Part $* of $(PARTS)"
-	$(call run_tests,tests -rfEs --part $*/$(PARTS),ci or not ci)
+	$(call run_tests,tests -rfEs $(if $(PART),--part $(PART)/$(PARTS)),ci or not ci)
 
 test-scale: $(VENV)/.compiled
 	$(call run_tests,$(SELF_CONTAINED_TESTS),$(SLOW_TIERS))

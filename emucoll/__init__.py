@@ -2,4 +2,4 @@
 run on. The processes, the command line and the plots are in `emucoll.harness`.
 """
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"

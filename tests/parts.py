@@ -1,7 +1,7 @@
 """Divides the tests into parts of about the same duration, for `--part`. A file stays in one part,
 so that the fixtures which its tests share are not built in every part.
 
-`make test-all` leaves its reports in `build/tests/`. After it has run all parts,
+`make test-all` leaves its reports in `build/tests/`. After a whole run,
 `python -m tests.parts` writes their times into `durations.json`.
 """
 
