@@ -17,6 +17,8 @@ from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 _WAITING_NOISE = Noise(systematic=0.03, unrepeated=0.0, drift=0.05, min_sizes=MIN_POINTS)
 """A simulation has no noise, but its last group of ranks may be partly filled."""
 _EXACT_SIZES = 5
+_MIN_STEP = 1.5
+"""The smallest ratio between two sizes that a search usually runs."""
 _WHOLE_POWER = 0.15
 """How close to a whole number an exponent has to be to get that name."""
 
@@ -31,6 +33,7 @@ def fit_largest(seconds: Mapping[int, float], target: int, is_measured: bool) ->
         return replace(fit_growth(largest, noise, target), alternatives={})
 
     if is_measured:
+        seconds = _far_apart(seconds)
         return fit(MIN_POINTS, CPU_TIME)
     longer, shorter = fit(_EXACT_SIZES, None), fit(MIN_POINTS, _WAITING_NOISE)
     low, value, high, is_supported = longer.estimate(target)
@@ -38,6 +41,18 @@ def fit_largest(seconds: Mapping[int, float], target: int, is_measured: bool) ->
     # Three sizes cannot tell a fractional power from a sum of two whole ones, but more can.
     settles = not rough.is_supported and rough.low <= value <= rough.high
     return longer if is_supported and (low == high or settles) else shorter
+
+
+def _far_apart(seconds: Mapping[int, float]) -> Mapping[int, float]:
+    """Leave out sizes that are close to a larger one, if enough others remain. Between such sizes,
+    the noise of a measured time exceeds its growth.
+    """
+    sizes: list[int] = []
+    for n in sorted(seconds, reverse=True):
+        if seconds[n] and (not sizes or _MIN_STEP * n <= sizes[-1]):
+            sizes.append(n)
+    is_enough = len(sizes) >= MIN_POINTS and sizes[0] == max(seconds)
+    return {n: seconds[n] for n in sizes} if is_enough else seconds
 
 
 def growth_at_end(seconds: Mapping[int, float]) -> Curve:

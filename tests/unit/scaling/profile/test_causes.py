@@ -270,7 +270,7 @@ def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: 
     [
         pytest.param("FixedStagger", 32, "sleep(STAGGER_S", "n", marks=pytest.mark.ci),
         pytest.param("SlowRank", 32, "sleep(SLOW_S", "constant", marks=pytest.mark.ci),
-        pytest.param("BusyPolling", 2048, "flag", "n²", marks=alone),
+        pytest.param("BusyPolling", 4096, "flag", "n²", marks=alone),
         pytest.param("StoreBarrier", 1024, "store.add(key, 0)", "none fits", marks=full),
     ],
 )
