@@ -67,6 +67,7 @@ def test_no_extrapolation_is_quicker_than_the_bytes_of_a_rank_or_a_host_allow(se
     # one rank sends them all.
     tables = n - 1 if name == "star" else 1
     least_s = max(tables * (n - 1) * costs.byte_s, (n - 8) * costs.link_byte_s) * record_bytes
+    assert times.allgather_s is not None, times.unfinished
     assert times.allgather_s >= least_s
     assert times.total_s >= times.allgather_s
 

@@ -189,7 +189,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         """Return whether ranks compute at a line one after another."""
         computed = self.computation_at(line)
         on_path_s = self.seconds_of(Cause(Site(line, COMPUTE), "computation"))
-        return computed is not None and on_path_s > 2 * computed.seconds
+        return computed is not None and on_path_s > max(NOTABLE_S, 2 * computed.seconds)
 
     def computes_at(self, stack: Stack) -> bool:
         """Return whether the ranks have computed for a notable time at the end of a stack."""

@@ -43,7 +43,7 @@ def gates_of(base: str, candidate: str, **sizes: int) -> dict[str, GateResult]:
 )
 def test_regression_fails_with_its_line(name: str, size: int, metric: str) -> None:
     gate = gates_of(HEALTHY, name, max_size=size)[metric]
-    assert gate.verdict == "fail"
+    assert gate.verdict == "fail", gate.note
     assert source_at(gate.location).endswith(f"# {name}")
     assert "98,304 ranks" in str(gate.note)
 

@@ -117,6 +117,19 @@ def test_ranks_that_compute_one_after_another_add_up() -> None:
     assert top.time.value == pytest.approx(TARGET**2 * 1e-6, rel=0.1)
 
 
+def test_a_few_chance_samples_on_the_critical_path_are_no_chain() -> None:
+    """Where all ranks depend on each other, the path goes through any rank that was sampled."""
+
+    def with_samples(n: int, count: int) -> Trial:
+        run = run_with(n, wait_s=n * 1e-5, rank_s=0.004, serial=count)
+        sampled = run.busiest_ranks[0]._replace(all_ranks_s=count * 0.004, ranks=count)
+        return replace(run, busiest_ranks=[sampled])
+
+    runs = [run_with(32, wait_s=32e-5), with_samples(64, 1), with_samples(128, 3)]
+    total = break_down(runs, TARGET).total
+    assert total.is_supported and total.value == pytest.approx(TARGET * 1e-5, rel=0.05)
+
+
 def test_the_range_of_a_fit_widens_with_its_distance() -> None:
     spreads = []
     for largest in (1024, 32768):
