@@ -256,8 +256,9 @@ def test_growth_that_fits_no_curve_is_undecided() -> None:
     ],
 )
 def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: str) -> None:
-    verdict = small_profile(program=f"tests.planted.programs:{name}", max_size=64).verdict
-    assert verdict is not None
+    result = small_profile(program=f"tests.planted.programs:{name}", max_size=64)
+    verdict = result.verdict
+    assert verdict is not None, result.error and result.error.evidence
     assert source_at(verdict.location).endswith(f"# {name}")
     assert (verdict.resource, verdict.law) == (resource, "n²"), verdict.text
     if name == "all_read_all":
