@@ -61,7 +61,7 @@ def phases_chart(result: RunResult, colours: Colours) -> Chart:
         )
     figure = charts.figure(
         traces,
-        "mean seconds per rank",
+        "seconds (a bar is the mean)",
         yaxis=charts.ROWS_FROM_TOP | {"tickvals": rows, "ticktext": ticks},
         legend=charts.LEGEND_ABOVE,
         margin={"t": 40},

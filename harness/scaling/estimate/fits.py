@@ -18,7 +18,7 @@ _WAITING_NOISE = Noise(systematic=0.03, unrepeated=0.0, drift=0.05, min_sizes=MI
 """A simulation has no noise, but its last group of ranks may be partly filled."""
 _EXACT_SIZES = 5
 _MIN_STEP = 1.5
-"""The smallest ratio between two sizes that a search usually runs."""
+"""The least ratio between two sizes to which a measured time is fitted."""
 _WHOLE_POWER = 0.15
 """How close to a whole number an exponent has to be to get that name."""
 

@@ -186,7 +186,9 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         return sum(time.seconds for time in self.causes if time.cause == cause)
 
     def is_serial(self, line: Line) -> bool:
-        """Return whether ranks compute at a line one after another."""
+        """Return whether ranks compute at a line one after another. The critical path prefers
+        ranks that were sampled, so a few samples on it prove nothing.
+        """
         computed = self.computation_at(line)
         on_path_s = self.seconds_of(Cause(Site(line, COMPUTE), "computation"))
         return computed is not None and on_path_s > max(NOTABLE_S, 2 * computed.seconds)

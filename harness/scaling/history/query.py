@@ -54,7 +54,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
         try:
             result = history.library.load(entry.id)
         except UsageError:  # it was dropped meanwhile, or is damaged
-            readable.remove(entry.id)
+            readable.discard(entry.id)
             continue
         metrics = extract_metrics(result)
         known_metrics.update(metrics)

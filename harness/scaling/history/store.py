@@ -113,13 +113,10 @@ class History:
 
     def warn_of_unlisted(self, listed: Iterable[str]) -> list[RunWarning]:
         """Return a warning if runs are stored besides those with these ids."""
-        if not (others := sorted(set(self._stored_ids()) - set(listed))):
+        if not (others := sorted(set(self.library.ids()) - set(listed))):
             return []
         text = f"Some runs cannot be read, and are left out: {', '.join(others[:8])}."
         return [RunWarning(code="damaged", text=text)]
-
-    def _stored_ids(self) -> list[str]:
-        return [file.parent.name for file in self._runs_folder.glob(f"*/{RESULT_FILE}")]
 
     def find(self, prefix: str) -> str | None:
         """Return the id that begins with `prefix`, or the newest for `last`; None if there is no
@@ -127,7 +124,7 @@ class History:
         """
         if prefix == LAST:
             return entries[-1].id if (entries := self.entries()) else None
-        matches = [run_id for run_id in self._stored_ids() if prefix and run_id.startswith(prefix)]
+        matches = [run_id for run_id in self.library.ids() if prefix and run_id.startswith(prefix)]
         if len(matches) > 1:
             raise ambiguous_id_error(prefix, matches)
         return matches[0] if matches else None

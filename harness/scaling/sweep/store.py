@@ -57,7 +57,7 @@ class RunLibrary:
         folder = self._path / RUNS_FOLDER
         try:
             return sorted(entry.name for entry in folder.iterdir() if entry.name in self)
-        except FileNotFoundError:
+        except FileNotFoundError, NotADirectoryError:
             return []
         except OSError as error:
             raise UsageError(f"cannot read {self.directory}: {error.strerror}") from None
