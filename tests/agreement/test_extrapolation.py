@@ -33,7 +33,9 @@ def task_of(n: int, cluster: Cluster | None = None, **options: object) -> Task:
 
 
 def extrapolate(task: Task, max_np: int) -> Times:
-    return times_of(estimate(msgspec.structs.replace(question_of(task), max_np=max_np)))
+    """These designs hardly compute, so a sample that hits one of their lines is only noise."""
+    question = msgspec.structs.replace(question_of(task), max_np=max_np, measures_computation=False)
+    return times_of(estimate(question))
 
 
 @pytest.mark.full

@@ -209,7 +209,7 @@ def _next_timing(ladder: Ladder) -> Request | None:
     """
     question, timings = ladder.question, ladder.timings
     runs = [*(run for run in ladder.finished() if run.kind == "sampled"), *timings]
-    if ladder.has_finished_target or ladder.failure or not runs:
+    if ladder.has_finished_target or ladder.failure or not (runs and question.measures_computation):
         return None
     n = next((n for n in _sizes(question)[:5:2][::-1] if n > runs[-1].n), None)
     wanted = _slow_lines(runs, question.largest_size)

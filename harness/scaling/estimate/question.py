@@ -43,6 +43,8 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the cluster's timeouts and limits end a run. A projection judges them later."""
     needs_phases: bool = False
     """Whether each trial also reports its `times`, which takes a moment in a large job."""
+    measures_computation: bool = True
+    """If it is False, the user's code computes in no time, and so no time has any noise."""
 
     @property
     def target(self) -> int:

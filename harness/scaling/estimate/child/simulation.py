@@ -248,6 +248,8 @@ class SampledSimulation:
 
     def _note_sample(self, stack: Stack, seconds: float, is_reused: bool = False) -> None:
         """Charge a sample of the user's own work to the rank that is running."""
+        if not self._question.measures_computation:
+            return
         if not self._is_loaded:
             self._import_s[stack] += seconds
             return

@@ -1,8 +1,13 @@
-"""Profiles whose sizes are fixed, so that their answers do not depend on this machine's speed."""
+"""Profiles whose answers do not depend on this machine's speed. Their sizes are fixed, and code
+that is not about computation is declared to compute in no time.
+"""
 
 from functools import cache
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from emucoll.harness.scaling.estimate.question import Question
 from emucoll.harness.scaling.profile.causes.run import follow_causes
 from emucoll.harness.scaling.profile.conclusion import conclude
 from emucoll.harness.scaling.profile.schema import ProfileResult
@@ -10,6 +15,35 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 
 AMPLE_S = 150
+MEASURED = {
+    "BusyPolling",
+    "check_in",
+    "examples.slow_startup:main",
+    "healthy",
+    "hidden_loop",
+    "hides_lack_of_memory",
+    "hoards_above",
+    "hoards_for_each_peer",
+    "in_root",
+    "keeps_a_table",
+    "loop_in_chain",
+    "neighbour",
+    "never_ends",
+    "plans_all_pairs",
+    "search_above",
+    "stuck_in_c",
+    "work_in_c",
+}
+"""The planted code whose tests are about its samples. In any other small job, the few samples of a
+line would now and then suggest a steep growth, which leaves the profile undecided.
+"""
+
+
+class _Spec(ProfileSpec, frozen=True, kw_only=True):
+    def question(self) -> Question:
+        paths = {path for path in (self.program, self.formation, self.allgather) if path}
+        names = paths | {path.rpartition(":")[2] for path in paths}
+        return replace(super().question(), measures_computation=bool(names & MEASURED))
 
 
 @cache
@@ -18,7 +52,7 @@ def small_profile(
 ) -> ProfileResult:
     """Return the profile of the code that a keyword names, from at most `max_size` ranks."""
     limits = {"budget_s": budget_s, "max_np": max_size, "chooses_sizes": True}
-    spec = ProfileSpec(n=(4, 8), target=target, **limits, **code)  # type: ignore[arg-type]
+    spec = _Spec(n=(4, 8), target=target, **limits, **code)  # type: ignore[arg-type]
     result = ProfileResult(ok=False, spec=spec)
     conclude(
         result, follow_causes(result, spec, find_cluster(spec.cluster, target), lambda *_: None)
@@ -31,7 +65,7 @@ def profile_with_target(
     target: int, budget_s: float = AMPLE_S, **code: str
 ) -> tuple[ProfileResult, BaseException | None]:
     """Return a profile that runs its target, and the failure that would give it an exit code."""
-    spec = ProfileSpec(n=(8, 16), target=target, budget_s=budget_s, chooses_sizes=True, **code)  # type: ignore[arg-type]
+    spec = _Spec(n=(8, 16), target=target, budget_s=budget_s, chooses_sizes=True, **code)  # type: ignore[arg-type]
     result = ProfileResult(ok=False, spec=spec)
     costs = follow_causes(result, spec, find_cluster(spec.cluster, target), lambda *_: None)
     conclude(result, costs)

@@ -51,8 +51,7 @@ def simulated_s(n: int, **code: str) -> float | None:
         ("host_chain", 128, "n", "one after another", 0.01 * TARGET / 8),
         pytest.param("background_thread", 64, "constant", "does not depend", 30, marks=full),
         pytest.param("waits_for_all_keys", 64, "n²", "more keys", None, marks=full),
-        # This profile has been undecided when other tests ran beside it.
-        pytest.param("long_upload", 256, "n", "keep the store busy", None, marks=alone),
+        pytest.param("long_upload", 256, "n", "keep the store busy", None, marks=full),
         pytest.param("race", 256, "n²", "race for one key", None, marks=full),
         pytest.param("timeout", 64, "constant", "timeout expires", 20, marks=full),
         pytest.param("slow_server", 2048, "n", "after another", 0.003 * TARGET, marks=full),
@@ -87,9 +86,7 @@ def main(store, rank, n):
 """)
     with chdir(tmp_path):
         findings = small_profile(max_size=64, program="polled_chain:main").findings
-    # Either line may also have a finding for its computation, if a sample has hit it.
-    waits = (finding for finding in findings if finding.resource != "cpu")
-    causes = {wait.location: str(wait.cause) for wait in waits}
+    causes = {finding.location: str(finding.cause) for finding in findings}
     assert "poll" in causes["polled_chain.py:4"] and "pause" in causes["polled_chain.py:5"]
 
 

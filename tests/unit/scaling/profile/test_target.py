@@ -68,7 +68,6 @@ def test_the_figures_are_those_of_an_ordinary_run() -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.alone
 def test_the_total_ends_with_the_last_rank() -> None:
     """emucoll then waits for the answer to each rank's last `set`, one rank after another."""
     options = {"program": f"{PLANTED}:only_sets", "world": "virtual", "cluster": "h100-roce-98k"}
@@ -107,7 +106,6 @@ def test_a_cost_that_only_the_target_has_is_the_bottleneck() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.alone
 def test_the_same_holds_for_a_formation() -> None:
     result, _ = profile_with_target(TARGET, formation=f"{PLANTED}:SlowAbove", allgather="none")
     assert result.verdict is not None and blames(result, "SlowAbove")
@@ -115,7 +113,6 @@ def test_the_same_holds_for_a_formation() -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.alone
 def test_a_projection_that_the_target_contradicts_is_not_shown() -> None:
     result = profiled("capped_stagger", target=1536)
     assert result.total_at_target_s == pytest.approx(0.256, abs=0.08)  # and not 1.5 s
