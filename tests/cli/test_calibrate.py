@@ -84,11 +84,13 @@ def test_measured_costs_are_in_the_json_and_the_file(
         assert 0 <= each["low"] == each["value"] == each["high"]
         assert "median of 1" in each["source"]
     costs = {name: each["value"] for name, each in values.items()}
-    # These are small differences between two runs, which noise can reduce to zero.
+    # These are differences between runs, which noise can reduce to zero. `test_costs.py` checks
+    # them on declared times.
     differences = {"cpu.rank", "cpu.byte", "cpu.contention"}
-    assert all(costs[name] > 0 for name in costs.keys() - differences)
+    differences |= {"cpu.cut_through", "cpu.cut_through_block", "cpu.cut_through_byte"}
+    assert {name for name in costs if costs[name] == 0} <= differences
     assert costs["cpu.message"] > 100 * costs["cpu.cut_through_byte"]
-    assert costs["cpu.cut_through"] > costs["cpu.message"] > costs["loop.ring_check"]
+    assert costs["cpu.peer"] > costs["cpu.message"] > costs["loop.ring_check"]
     for name in ("cores.used_forming", "cores.used_gathering"):
         assert 0.02 < costs[name] <= 1
 
