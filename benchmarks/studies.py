@@ -40,6 +40,7 @@ from tests.cli.command import Commands
 from tests.interop import (
     test_growth_laws,
     test_library_check,
+    test_library_profile,
     test_real_lab,
     test_real_nccl_lab,
     test_recovery,
@@ -175,13 +176,30 @@ _QUADRATIC_CODE = {
     "loop_in_chain": {"program": "tests.planted.causes:loop_in_chain", "max_size": 16_384},
     "work_in_c": {"program": "tests.planted.causes:work_in_c", "max_size": 1024},
     "all_pairs": {"allgather": "tests.planted.slow_allgathers:plans_all_pairs", "max_size": 4096},
+    "busy_polling": {
+        "formation": "tests.planted.bottlenecks:BusyPolling",
+        "allgather": "none",
+        "max_size": 4096,
+    },
 }
 
 
-def _measured_growth(sample: str, _: Path) -> Figures:
+def _measured_growth(sample: str, folder: Path) -> Figures:
+    name, _repeat = sample.split()
+    if name == "cubic_library":
+        return {"right": test_library_profile.verdict_on_cubic_loop(folder).law == "n³"}
     small_profile.cache_clear()
-    verdict = small_profile(**_QUADRATIC_CODE[sample.split()[0]]).verdict
+    verdict = small_profile(**_QUADRATIC_CODE[name]).verdict
     return {"right": verdict is not None and verdict.law == "n²"}
+
+
+def _lighthouse_growth(_: str, folder: Path) -> Figures:
+    sizes = "--replicas", "100,300,1000", "--ranks-per-replica", 1, "--managers", "none"
+    arguments = "ft", "torchft", fetch_torchft(TORCHFT[0]), *sizes, "--rounds", 3, "--json"
+    with Commands(folder).start(*arguments) as running:
+        laws = running.end(500).document["laws"]
+    [law] = [law for law in laws if law["metric"] == "lighthouse_cpu_s"]
+    return {"exponent": law["last_exponent"]}
 
 
 def _timed_copy(*_: object) -> Figures:
@@ -243,10 +261,11 @@ ALL_STUDIES = {
     ),
     "growth": Study(range(1, 6), _growth, {"no noise, misleading": (0.0, 0.0)}),
     "measured-growth": Study(
-        [f"{name} {repeat}" for repeat in range(5) for name in _QUADRATIC_CODE],
+        [f"{name} {repeat}" for repeat in range(5) for name in (*_QUADRATIC_CODE, "cubic_library")],
         _measured_growth,
         {"right": (1.0, 1.0)},
     ),
+    "lighthouse-growth": Study(range(3), _lighthouse_growth, {"exponent": (1.5, 2.5)}),
     "timed-copy": Study(range(5), _timed_copy, {"right": (1.0, 1.0)}),
     "direct-connection": Study(range(0, 450, 50), _direct_connection),
     "advice": Study(ADVISED_JOBS, _advice),

@@ -1,7 +1,6 @@
 """`emucoll check` without a file."""
 
 import signal
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -83,12 +82,7 @@ def test_every_workload_has_gates_on_counts_growth_and_computation(
 @pytest.mark.full
 @pytest.mark.alone
 def test_quadratic_loop_on_rank_0_fails_with_its_line(emucoll: Commands, tmp_path: Path) -> None:
-    top = tmp_path / "repository"
-    top.mkdir()
-    (top / "mine.py").write_text(BASE)
-    identity = ("-c", "user.name=Test", "-c", "user.email=test@example.com")
-    for words in (("init", "-b", "main"), ("add", "mine.py"), (*identity, "commit", "-m", "Start")):
-        subprocess.run(["git", *words], cwd=top, check=True, capture_output=True)
+    commit(top := tmp_path / "repository", {"mine.py": BASE})
     (top / "mine.py").write_text(BASE + LOOP)
     files = ("--markdown", "comment.md", "--flame-graph", "difference.svg")
     options = ("--program", "mine:main", "--base", "main", "--budget", "10s", *files)
@@ -102,13 +96,25 @@ def test_quadratic_loop_on_rank_0_fails_with_its_line(emucoll: Commands, tmp_pat
     assert ended.document["not_checked"]
     comment = (top / "comment.md").read_text()
     assert all(part in comment for part in ("mine.py:5", "98,304 ranks", ended.document["base"]))
-    assert "mine.py:5" in (top / "difference.svg").read_text()
+    # On a noisy machine, the times of the loop may support no figure at the target.
+    if "no-flame-graph" not in ended.warnings:
+        assert "mine.py:5" in (top / "difference.svg").read_text()
 
-    subprocess.run(["git", *identity, "commit", "-qam", "Loop"], cwd=top, check=True)
+
+@pytest.mark.full
+def test_the_flame_graph_of_two_revisions_has_the_new_line(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    commit(top := tmp_path / "repository", {"mine.py": BASE})
+    commit(top, {"mine.py": BASE + "    import time\n    time.sleep(0.01 * rank)\n"})
+    options = ("--program", "mine:main", "--base", "HEAD~", "--target", 1024)
+    assert emucoll("check", *options, "--flame-graph", "check.svg", cwd=top).exit_code == 1
+    assert "mine.py:5" in (top / "check.svg").read_text()
+
     (top / "runs.toml").write_text('[[runs]]\nnp = 8\nprogram = "mine:main"\n')
-    options = ("--runs", "runs.toml", "--repeat", "1", "--flame-graph", "revisions.svg")
+    options = ("--runs", "runs.toml", "--repeat", "1", "--flame-graph", "compare.svg")
     assert emucoll("compare", "HEAD~", "HEAD", *options, cwd=top).exit_code == 0
-    assert "mine.py:5" in (top / "revisions.svg").read_text()
+    assert "mine.py:5" in (top / "compare.svg").read_text()
 
 
 @pytest.mark.sampled

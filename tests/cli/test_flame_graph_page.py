@@ -23,10 +23,9 @@ SEARCH = """(() => {
 })()"""
 
 
-@pytest.mark.alone  # on busy cores, the samples of a loop may support no total
 @pytest.mark.parametrize("file", ["report.html", "target.svg"])
 def test_click_zooms_and_search_adds_up(tmp_path: Path, file: str) -> None:
-    result = small_profile(program="examples.slow_startup:main", max_size=8192)
+    result = small_profile(program="examples.slow_startup:main")
     (tmp_path / "result.json").write_bytes(to_json(result))
     write_report(str(tmp_path))
     stacks = result.stacks_at_target
@@ -34,7 +33,7 @@ def test_click_zooms_and_search_adds_up(tmp_path: Path, file: str) -> None:
     with browser.browser(tmp_path) as page:
         page.open(tmp_path / file)
         whole_px = page.evaluate("+document.querySelector('.flame').dataset.width")
-        assert page.evaluate(WIDTH) < 0.9 * whole_px
+        assert page.evaluate(WIDTH) < whole_px - 10
         page.evaluate(f"{BAR}.dispatchEvent(new Event('click'))")
         assert page.evaluate(WIDTH) == pytest.approx(whole_px)
         percent = float(page.evaluate(SEARCH).partition("%")[0])

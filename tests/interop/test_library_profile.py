@@ -12,6 +12,7 @@ import pytest
 from emucoll import api
 from emucoll.harness.runtime.library.build import prepare
 from emucoll.harness.scaling.profile.samplers import Perf
+from emucoll.harness.scaling.profile.schema import Finding
 from tests.cli.command import Commands, Running, send
 from tests.real_nccl import compile_shared, debian_nccl
 
@@ -86,14 +87,19 @@ def test_the_ring_check_is_named_and_plotted_and_its_plan_saved(tmp_path: Path) 
     assert projected.document["plans"][0]["total_s"] > 0
 
 
+def verdict_on_cubic_loop(folder: Path) -> Finding:
+    library = nccl_with(CUBIC_LOOP, folder)
+    result = api.profile(np="128,256,512,768,1024", target=8192, library=library, repeat=2)
+    assert result.verdict is not None, result.error and result.error.evidence
+    return result.verdict
+
+
 @pytest.mark.full
 @pytest.mark.alone
 @needs_perf
 def test_a_planted_loop_is_named(tmp_path: Path) -> None:
-    library = nccl_with(CUBIC_LOOP, tmp_path)
-    result = api.profile(np="128,256,512,768,1024", target=8192, library=library, repeat=2)
-    assert result.verdict is not None, result.error and result.error.evidence
-    assert (result.verdict.function, result.verdict.law) == ("planted", "n³")
+    """The study `measured-growth` judges its growth."""
+    assert verdict_on_cubic_loop(tmp_path).function == "planted"
 
 
 @pytest.mark.full

@@ -129,16 +129,3 @@ def test_managers_grow_with_ranks(emucoll: Commands, release: str, exponent: flo
     assert ended.exit_code == 0
     [law] = [law for law in ended.document["laws"] if law["metric"] == "manager_cpu_s"]
     assert abs(law["last_exponent"] - exponent) < 0.5
-
-
-@pytest.mark.full
-@pytest.mark.alone  # the growth is fitted to measured times, which other tests distort
-@pytest.mark.timeout(600)
-def test_the_lighthouse_grows_with_replicas_squared(emucoll: Commands) -> None:
-    sizes = ("--replicas", "100,300,1000", "--ranks-per-replica", 1, "--managers", "none")
-    flags = (*sizes, "--rounds", 3, "--json")
-    with emucoll.start("ft", "torchft", torchft(STABLE), *flags) as running:
-        ended = running.end(500)
-    assert ended.exit_code == 0
-    [law] = [law for law in ended.document["laws"] if law["metric"] == "lighthouse_cpu_s"]
-    assert 1.5 < law["last_exponent"] < 2.5

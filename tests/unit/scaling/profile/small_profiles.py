@@ -18,7 +18,6 @@ AMPLE_S = 150
 MEASURED = {
     "BusyPolling",
     "check_in",
-    "examples.slow_startup:main",
     "healthy",
     "hidden_loop",
     "hides_lack_of_memory",
@@ -41,8 +40,8 @@ line would now and then suggest a steep growth, which leaves the profile undecid
 
 class _Spec(ProfileSpec, frozen=True, kw_only=True):
     def question(self) -> Question:
-        paths = {path for path in (self.program, self.formation, self.allgather) if path}
-        names = paths | {path.rpartition(":")[2] for path in paths}
+        paths = self.program, self.formation, self.allgather
+        names = {path.rpartition(":")[2] for path in paths if path}
         return replace(super().question(), measures_computation=bool(names & MEASURED))
 
 

@@ -268,11 +268,11 @@ def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: 
     [
         pytest.param("FixedStagger", 32, "sleep(STAGGER_S", "n", marks=pytest.mark.ci),
         pytest.param("SlowRank", 32, "sleep(SLOW_S", "constant", marks=pytest.mark.ci),
-        pytest.param("BusyPolling", 4096, "flag", "n²", marks=alone),
+        pytest.param("BusyPolling", 4096, "flag", None, marks=alone),  # see `measured-growth`
         pytest.param("StoreBarrier", 1024, "store.add(key, 0)", "none fits", marks=full),
     ],
 )
-def test_line_of_a_formation_is_named(name: str, size: int, code: str, law: str) -> None:
+def test_line_of_a_formation_is_named(name: str, size: int, code: str, law: str | None) -> None:
     formation = f"{FORMATIONS}:{name}"
     result = small_profile(max_size=size, formation=formation, allgather="none")
     verdict = result.verdict
