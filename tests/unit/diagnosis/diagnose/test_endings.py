@@ -36,6 +36,13 @@ def steps(hour: int | None, first: int = 0) -> list[str]:
     return [stamp.format(hour=hour, minute=i) + f"step {first + i} loss 0.5" for i in range(3)]
 
 
+def test_a_log_that_just_ends_is_quoted_at_its_last_step(tmp_path: Path) -> None:
+    of_pytorch = "[rank0]:[W705 11:00:00.0 ProcessGroupNCCL.cpp:4] using GPU 0 to perform barrier"
+    result = diagnose_lines(tmp_path, of_pytorch, steps(11))
+    assert blamed(result) == ("unknown", []) and "progress and no error" in str(result.summary)
+    assert [line.text for line in result.lines] == steps(11)[-1:]
+
+
 @pytest.mark.parametrize("report", LAUNCHERS_REPORTS)
 def test_only_the_last_attempt_is_blamed(report: str, tmp_path: Path) -> None:
     earlier = steps(11), traceback(1, "KeyError: 'a'"), report, steps(13)

@@ -145,6 +145,25 @@ def test_a_failure_names_the_call_the_smallest_job_and_both_ranks() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("wait", "is_barrier"),
+    [
+        ('store.wait([f"here/{peer}" for peer in range(n)])', True),
+        ('while sum("here/" in key for key in store.list_keys()) < n: time.sleep(0.1)', True),
+        ('time.sleep(1); store.wait([f"here/{n - 1}"])', False),
+    ],
+    ids=["all keys", "list of keys", "one key, when all happen to be there"],
+)
+def test_a_rank_learns_only_of_the_keys_that_it_asks_for(wait: str, is_barrier: bool) -> None:
+    meet = (
+        f'    def meet():\n        store.set(f"here/{{rank}}", "1")\n        {wait}\n    meet()\n'
+    )
+    order = run_source(COUNTER + meet, n=3).order
+    assert order is not None
+    [found] = (each for each in order.functions if each.function.endswith("meet"))
+    assert found.barriers == is_barrier
+
+
 @pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize(
