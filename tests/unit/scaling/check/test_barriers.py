@@ -160,8 +160,8 @@ def test_a_rank_learns_only_of_the_keys_that_it_asks_for(wait: str, is_barrier: 
     )
     order = run_source(COUNTER + meet, n=3).order
     assert order is not None
-    [found] = (each for each in order.functions if each.function.endswith("meet"))
-    assert found.barriers == is_barrier
+    [meeting] = (entry for entry in order.functions if entry.function.endswith("meet"))
+    assert meeting.barriers == is_barrier
 
 
 @pytest.mark.ci
