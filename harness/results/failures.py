@@ -85,10 +85,9 @@ def is_over_limit(result: RunResult) -> bool:
 
 def has_met_limit(result: RunResult) -> bool:
     """Return whether a limit of emucoll has ended a run of code that may well be correct."""
-    if is_over_limit(result):
+    if is_over_limit(result) or result.exit_code == UNDECIDED:
         return True
     # A run that was refused before it began has no kind.
     if result.error is None or result.spec is None or result.kind is None:
         return False
-    limit_codes = workload_of(result.spec).limit_codes
-    return result.exit_code == UNDECIDED or result.error.code in limit_codes
+    return result.error.code in workload_of(result.spec).limit_codes

@@ -7,6 +7,7 @@ import pytest
 
 from tests.cli.command import CHECKOUT, Commands
 from tests.planted import own_state
+from tests.repositories import commit
 
 pytestmark = pytest.mark.ci
 
@@ -293,6 +294,16 @@ def test_a_formation_that_starts_a_thread_is_undecided(emucoll: Commands, tmp_pa
     (tmp_path / "mine.py").write_text(STARTS_THREAD.replace("os._exit(7)", "pass"))
     ended = emucoll("run", "-np", 2, "--formation", "mine:Ring", "--json", cwd=tmp_path)
     assert ended.exit_code == 4 and "a thread at mine.py:13" in ended.error["what"]
+
+
+def test_a_check_does_not_blame_a_run_that_a_limit_kept_from_beginning(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    job = tmp_path / "job"
+    commit(job, {"mine.py": STARTS_THREAD.replace("os._exit(7)", "pass")})
+    flags = "--base", "main", "--max-np", 128, "--formation", "mine:Ring", "--json"
+    ended = emucoll("check", *flags, cwd=job)
+    assert ended.exit_code == 4 and "a thread at mine.py:13" in ended.out.decode()
 
 
 @pytest.mark.full

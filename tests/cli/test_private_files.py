@@ -508,6 +508,53 @@ def test_a_full_disk_is_neither_a_pass_nor_a_failure_and_gets_its_room_back(
     assert "whose disk is full" in ended.out.decode()
 
 
+FILLING_IN_IMPORT = """
+    main(None, 0, 1)
+"""
+FILLING_BESIDE_ANOTHER_RUN = """
+    import contextlib
+    from emucoll.harness.runtime.layer.layer import Layer
+    from emucoll.harness.runtime.layer.limits import find_full_disk
+    from emucoll.harness.runtime.layer.workspace import Workspace
+
+    command, child = Workspace(), Workspace()
+    command.confine([])
+    command.include_other_processes()
+    child.confine([])
+    filling, *others = (Layer(each.new_layer_folder()) for each in (child, child, command))
+    with contextlib.suppress(OSError), open(f"{filling.tree}/large", "wb", buffering=0) as file:
+        while True:
+            file.write(bytes(1 << 16))
+    child.finish(filling)
+    later = Layer(child.new_layer_folder())
+    for layer in (*others, later):
+        print(find_full_disk(layer.folder) is not None)
+        child.finish(layer)
+"""
+
+
+@ci
+def test_a_run_learns_of_a_full_disk_that_another_has_cleared_but_a_later_run_does_not(
+    tmp_path: Path,
+) -> None:
+    job = Job(tmp_path)
+    job.state.mkdir()
+    job.prefix = with_mounts(f"mount -t tmpfs -o size=4m none {job.state}")
+    assert job.python(FILLING_BESIDE_ANOTHER_RUN).split() == ["True", "True", "False"]
+
+
+@ci
+def test_a_check_does_not_blame_an_import_that_fills_the_disk(tmp_path: Path) -> None:
+    job = Job(tmp_path)
+    job.add("mine.py", FILLING.format("contextlib.suppress(OSError)") + FILLING_IN_IMPORT)
+    commit(job.folder, {})
+    job.state.mkdir()
+    job.prefix = with_mounts(f"mount -t tmpfs -o size=4m none {job.state}")
+    ended = job.command(*words_for("check", "program"))
+    assert ended.exit_code == 4, ended.error
+    assert "whose disk is full" in ended.out.decode()
+
+
 @pytest.mark.full
 def test_unconfined_code_is_announced_before_it_is_imported(tmp_path: Path) -> None:
     job = Job(tmp_path)

@@ -28,6 +28,7 @@ from emucoll.harness.runtime.layer.copying import (
 )
 from emucoll.harness.runtime.layer.exposed import ExposedFiles
 from emucoll.harness.runtime.layer.journal import Journal, Kind, Record
+from emucoll.harness.runtime.layer.limits import FULL_DISK_MARK
 from emucoll.harness.runtime.layer.mounts import REAL_MOUNT, call_libc, is_within
 from emucoll.harness.runtime.layer.names import UNFINISHED_PREFIX, without_numbers
 from emucoll.harness.runtime.layer.real_files import stamp_of
@@ -110,7 +111,7 @@ class Layer:
         os.makedirs(self.tree, exist_ok=True)
         for name in set(posix.listdir(self.folder)) - {TREE_NAME}:
             remove_tree(f"{self.folder}/{name}")
-        for file in (self.journal.location, self._lock):
+        for file in (self.journal.location, self._lock, f"{self.folder}/{FULL_DISK_MARK}"):
             FileIO(file, "w").close()
 
     # -- reading

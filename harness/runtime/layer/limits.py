@@ -12,6 +12,8 @@ from emucoll.harness.runtime.layer.view import Confinement
 
 OVERLAY_ADVICE = f"To let your code change a folder directly, name it in {DIRECT_VARIABLE}."
 FULL = f"It writes into the state directory, whose disk is full. {STATE_VARIABLE} moves that."
+FULL_DISK_MARK = "full-disk"
+"""A file in each layer's folder. It is empty unless another run has cleared a full disk."""
 _READ_ONLY, _FOREIGN = os.strerror(errno.EROFS), os.strerror(errno.EOVERFLOW)
 _DENIED = os.strerror(errno.EACCES)
 """This is how Landlock refuses a write."""
@@ -89,9 +91,17 @@ def explain_read_only(paths: Iterable[str], confinement: Confinement) -> str | N
 
 
 def find_full_disk(layer_folder: str) -> str | None:
-    """Return a sentence if a layer has no room left, which a program need not say when it fails."""
+    """Return a sentence if a layer has run out of room, which a program need not say."""
+    # Another run sets the mark before it makes room, so the disk has to be looked at first.
     with suppress(OSError):
-        disk = os.statvfs(layer_folder)
-        if disk.f_blocks and disk.f_bavail * disk.f_frsize < _FULL_BYTES:
+        if is_disk_full(layer_folder) or os.path.getsize(f"{layer_folder}/{FULL_DISK_MARK}"):
             return f"Your code's changes to files did not fit into their private layer. {FULL}"
     return None
+
+
+def is_disk_full(folder: str) -> bool:
+    """Return whether the disk of a folder has no room left at present."""
+    with suppress(OSError):
+        disk = os.statvfs(folder)
+        return disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < _FULL_BYTES
+    return False

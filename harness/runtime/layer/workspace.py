@@ -37,7 +37,13 @@ from emucoll.harness.runtime.layer.copying import remove_tree
 from emucoll.harness.runtime.layer.coverage import plan_confinement, without_system_paths
 from emucoll.harness.runtime.layer.kept import keep_changes, set_aside_if_outdated
 from emucoll.harness.runtime.layer.layer import Layer
-from emucoll.harness.runtime.layer.limits import FULL, explain_read_only, find_full_disk
+from emucoll.harness.runtime.layer.limits import (
+    FULL,
+    FULL_DISK_MARK,
+    explain_read_only,
+    find_full_disk,
+    is_disk_full,
+)
 from emucoll.harness.runtime.layer.mounts import is_within_any
 from emucoll.harness.runtime.layer.names import shorten
 from emucoll.harness.runtime.layer.places import direct_folders
@@ -160,10 +166,21 @@ class Workspace:
         with explaining_errors(self.root):
             return tempfile.mkdtemp(dir=self.folder)
 
+    def discard(self, layer: Layer) -> None:
+        """Remove a layer. If its disk is full, the runs beside it have to know that their writes
+        may have failed, because they will find room at their end.
+        """
+        if is_disk_full(layer.folder):
+            for owner in ("*", "*/*"):  # a command, or a process that it has started
+                for mark in Path(self.root, "running").glob(f"{owner}/*/{FULL_DISK_MARK}"):
+                    with suppress(OSError):  # that run has ended
+                        os.truncate(mark, 1)  # unlike a write, this needs no room
+        remove_tree(layer.folder)
+
     def finish(self, layer: Layer | None) -> None:
         """Note what a run has changed in its layer, if it has used one. Raises UsageError."""
         if self._to_keep is not None:
-            remove_tree(self._to_keep.folder)
+            self.discard(self._to_keep)
         self._to_keep, self.changes = None, FileChanges()
         if layer is not None:
             if not find_full_disk(layer.folder):  # the disk has to get its room back
@@ -172,7 +189,7 @@ class Workspace:
                     has_changes = bool(find_changes(layer))
                 self._to_keep = layer if self.keeps and has_changes else None
             if self._to_keep is None:
-                remove_tree(layer.folder)
+                self.discard(layer)
         if self.kept is None:
             if texts := describe_file_changes(self.changes):
                 self.warnings = [w for w in self.warnings if w.code != FILES_CHANGED]

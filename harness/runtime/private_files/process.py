@@ -27,7 +27,6 @@ from typing import NamedTuple
 from emucoll.errors import UsageError
 from emucoll.guard import start_watcher
 from emucoll.harness.runtime.layer.changes import find_changes, find_own_entries, move_changes
-from emucoll.harness.runtime.layer.copying import remove_tree
 from emucoll.harness.runtime.layer.landlock import restrict_writes
 from emucoll.harness.runtime.layer.layer import Layer
 from emucoll.harness.runtime.layer.limits import OVERLAY_ADVICE, explain_limit, lines_with_limits
@@ -163,7 +162,7 @@ class ProcessFiles:
         """Discard what earlier code has changed, unless that was a dry run which now counts."""
         goes_on = replays_dry_run and self._is_from_dry_run
         if not goes_on and (layer := self.take_used_layer()) is not None:
-            remove_tree(layer.folder)
+            self.workspace.discard(layer)
         self._is_from_dry_run = is_dry_run
 
     def take_used_layer(self) -> Layer | None:
@@ -190,7 +189,7 @@ class ProcessFiles:
                 if self._after_imports is None:
                     self._after_imports = self._copy_layer(self.workspace.kept)
                 move_changes(layer, entries, Layer(self._after_imports))
-            remove_tree(layer.folder)
+            self.workspace.discard(layer)
 
     @contextmanager
     def beside_shared_layer(self, shared: SharedLayer) -> Iterator[None]:
