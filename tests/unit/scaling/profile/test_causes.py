@@ -21,7 +21,6 @@ CAUSES, FORMATIONS, CLUSTER = "tests.planted.causes", "tests.planted.bottlenecks
 ALLGATHERS = "tests.planted.slow_allgathers"
 TARGET = 98_304
 full = pytest.mark.full
-alone = [full, pytest.mark.alone]
 
 
 def verdict_of(name: str, **sizes: int) -> Finding:
@@ -44,10 +43,6 @@ def simulated_s(n: int, **code: str) -> float | None:
 @pytest.mark.parametrize(
     ("name", "size", "law", "cause", "seconds"),
     [
-        # These growths are fitted to measured times, so the study `measured-growth` judges them.
-        pytest.param("hidden_loop", 4096, None, "Rank 3 alone", None, marks=alone),
-        pytest.param("loop_in_chain", 16_384, None, "one after another", None, marks=alone),
-        pytest.param("work_in_c", 1024, None, "computes here", None, marks=alone),
         ("host_chain", 128, "n", "one after another", 0.01 * TARGET / 8),
         pytest.param("background_thread", 64, "constant", "does not depend", 30, marks=full),
         pytest.param("waits_for_all_keys", 64, "n²", "more keys", None, marks=full),
@@ -58,13 +53,43 @@ def simulated_s(n: int, **code: str) -> float | None:
     ],
 )
 def test_verdict_has_the_line_the_growth_and_the_cause(
-    name: str, size: int, law: str | None, cause: str, seconds: float | None
+    name: str, size: int, law: str, cause: str, seconds: float | None
 ) -> None:
     verdict = verdict_of(name, max_size=size)
-    assert law is None or verdict.law == law
+    assert verdict.law == law
     assert cause in str(verdict.cause)
     if seconds is not None:
         assert verdict.at_target == pytest.approx(seconds, rel=0.02)
+
+
+@full
+@pytest.mark.alone
+@pytest.mark.parametrize(
+    ("kind", "path", "size", "line", "cause"),
+    [
+        ("program", f"{CAUSES}:hidden_loop", 4096, "# hidden_loop", "Rank 3 alone"),
+        ("program", f"{CAUSES}:loop_in_chain", 16_384, "# loop_in_chain", "one after another"),
+        ("program", f"{CAUSES}:work_in_c", 1024, "# work_in_c", "computes here"),
+        ("allgather", f"{ALLGATHERS}:plans_all_pairs", 4096, "# plans_all_pairs", "Rank 0 alone"),
+        ("formation", f"{FORMATIONS}:BusyPolling", 4096, "flag", "computes"),
+    ],
+)
+def test_a_measured_computation_is_named_with_its_line_and_its_cause(
+    kind: str, path: str, size: int, line: str, cause: str
+) -> None:
+    """Noise decides whether the fit is certain enough for a verdict, so the study `measured-growth`
+    judges that. A profile without a verdict has to give the same line as its reason.
+    """
+    code = {kind: path} | ({"allgather": "none"} if kind == "formation" else {})
+    result = small_profile(max_size=size, **code)
+    named = result.verdict
+    if named is None:
+        assert result.error is not None and result.error.code == ErrorCode.NO_BOTTLENECK
+        reason = str(result.error.evidence)
+        named = next((each for each in result.findings if f" {each.location} " in reason), None)
+        assert named is not None, reason
+    assert line in source_at(named.location), named.text
+    assert cause in str(named.cause)
 
 
 @full
@@ -133,19 +158,12 @@ def test_turns_of_groups_add_up() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("name", "law", "cause"),
-    [
-        ("one_root", "n²", "keep rank 0 busy"),
-        pytest.param("plans_all_pairs", None, "Rank 0 alone", marks=alone),  # see `measured-growth`
-    ],
-)
-def test_line_of_an_allgather_is_named(name: str, law: str | None, cause: str) -> None:
-    verdict = small_profile(max_size=4096, allgather=f"{ALLGATHERS}:{name}").verdict
+def test_line_of_an_allgather_is_named() -> None:
+    verdict = small_profile(max_size=4096, allgather=f"{ALLGATHERS}:one_root").verdict
     assert verdict is not None
-    assert source_at(verdict.location).endswith(f"# {name}"), verdict.text
-    assert law is None or verdict.law == law
-    assert cause in str(verdict.cause)
+    assert source_at(verdict.location).endswith("# one_root"), verdict.text
+    assert verdict.law == "n²"
+    assert "keep rank 0 busy" in str(verdict.cause)
 
 
 @pytest.mark.full
@@ -268,17 +286,16 @@ def test_busy_server_is_described_by_the_count_of_its_line(name: str, resource: 
     [
         pytest.param("FixedStagger", 32, "sleep(STAGGER_S", "n", marks=pytest.mark.ci),
         pytest.param("SlowRank", 32, "sleep(SLOW_S", "constant", marks=pytest.mark.ci),
-        pytest.param("BusyPolling", 4096, "flag", None, marks=alone),  # see `measured-growth`
         pytest.param("StoreBarrier", 1024, "store.add(key, 0)", "none fits", marks=full),
     ],
 )
-def test_line_of_a_formation_is_named(name: str, size: int, code: str, law: str | None) -> None:
+def test_line_of_a_formation_is_named(name: str, size: int, code: str, law: str) -> None:
     formation = f"{FORMATIONS}:{name}"
     result = small_profile(max_size=size, formation=formation, allgather="none")
     verdict = result.verdict
     assert verdict is not None, result.error and result.error.evidence
     assert code in source_at(verdict.location)
-    assert law is None or verdict.law == law
+    assert verdict.law == law
 
 
 @full
