@@ -18,7 +18,8 @@ from tests.interop.fetch import TORCHFT, FetchError, fetch_torchft
 from tests.interop.lighthouse_play import Deed, Issued, Move, Played, agrees, decide, play
 from tests.worlds import default_world
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+# A real lighthouse keeps real time, so a stalled process would change what it decides.
+pytestmark = [pytest.mark.ci, pytest.mark.alone, pytest.mark.timeout(900)]
 
 TICK_S = 0.01
 APART_S = 0.05
