@@ -11,10 +11,11 @@ from dataclasses import dataclass, replace
 from msgspec.structs import replace as replace_fields
 
 from emucoll.harness.results.analysis.curves import LINEAR, Amount, Curve, Order, add_up
-from emucoll.harness.scaling.estimate.fits import fit_largest, growth_at_end
+from emucoll.harness.scaling.estimate.fits import fit_largest, growth_at_end, guess_from_executions
 from emucoll.harness.scaling.estimate.needs import rank_seconds
 from emucoll.harness.scaling.estimate.recording.calls import COMPUTE, Site
 from emucoll.harness.scaling.estimate.recording.causes import Cause, CauseTime, Part
+from emucoll.harness.scaling.estimate.recording.users_lines import Line
 from emucoll.harness.scaling.estimate.trial import (
     CLEAR_S,
     NOTABLE_S,
@@ -135,6 +136,27 @@ def break_down(runs: Sequence[Trial], target: int, surprise: Trial | None = None
     is_answer = _is_answer(total) and not any(impact.is_open for impact in impacts)
     least_s = max([largest.reached_s, *(impact.least_s for impact in impacts)])
     return Breakdown(impacts, total._replace(is_supported=is_answer), least_s)
+
+
+def with_counted_guesses(
+    breakdown: Breakdown, executions: Mapping[Line, Mapping[int, int]], target: int
+) -> Breakdown:
+    """Raise the guesses for computations whose lines were counted in small jobs. A machine that
+    changes its speed between two sizes can make a quadratic loop look linear, and so harmless.
+    """
+    impacts = []
+    for impact in breakdown.impacts:
+        (line, _), activity = impact.cause
+        time = impact.time
+        if activity == "computation" and not time.is_supported and executions.get(line):
+            guess_s = guess_from_executions(impact.seconds_by_size, executions[line], target)
+            time = time._replace(value=max(time.value, guess_s), high=max(time.high, guess_s))
+        impacts.append(replace(impact, time=time))
+    if impacts == breakdown.impacts:
+        return breakdown
+    total = add_up(impact.time for impact in impacts)
+    is_answer = breakdown.total.is_supported and _is_answer(total)
+    return replace(breakdown, impacts=impacts, total=total._replace(is_supported=is_answer))
 
 
 def _as_observed(time: CauseTime, runs: Sequence[Trial]) -> Impact:

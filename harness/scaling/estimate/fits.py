@@ -19,6 +19,8 @@ _WAITING_NOISE = Noise(systematic=0.03, unrepeated=0.0, drift=0.05, min_sizes=MI
 _EXACT_SIZES = 5
 _MIN_STEP = 1.5
 """The least ratio between two sizes to which a measured time is fitted."""
+_MAX_SLOWDOWN = 2.5
+"""How much longer the same work may take while another process shares its physical core."""
 _WHOLE_POWER = 0.15
 """How close to a whole number an exponent has to be to get that name."""
 
@@ -53,6 +55,20 @@ def _far_apart(seconds: Mapping[int, float]) -> Mapping[int, float]:
             sizes.append(n)
     is_enough = len(sizes) >= MIN_POINTS and sizes[0] == max(seconds)
     return {n: seconds[n] for n in sizes} if is_enough else seconds
+
+
+def guess_from_executions(
+    seconds: Mapping[int, float], executions: Mapping[int, int], target: int
+) -> float:
+    """Return what a line takes at the target if each of its executions stays as quick as it has
+    been. Return 0 unless the measured times have grown with the executions, which have no noise.
+    """
+    count = fit_largest(executions, target, is_measured=False)
+    sizes = sorted(_far_apart(seconds))[-MIN_POINTS:]
+    if len(sizes) < MIN_POINTS or not (count.estimate(target).is_supported and count.at(sizes[0])):
+        return 0.0
+    each_s = [seconds[n] / count.at(n) for n in sizes]
+    return min(each_s) * count.at(target) if max(each_s) <= _MAX_SLOWDOWN * min(each_s) else 0.0
 
 
 def growth_at_end(seconds: Mapping[int, float]) -> Curve:

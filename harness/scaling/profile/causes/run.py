@@ -8,7 +8,7 @@ import msgspec
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.results.failures import interrupted_result
 from emucoll.harness.results.schema import RunFailed
-from emucoll.harness.scaling.estimate.breakdown import Breakdown
+from emucoll.harness.scaling.estimate.breakdown import Breakdown, with_counted_guesses
 from emucoll.harness.scaling.estimate.child.branches import (
     describe_branches_not_run,
     describe_groups_not_run,
@@ -102,6 +102,7 @@ def follow_causes(
     evidence = _measure(spec, cluster, bar)
     small, ladder = evidence.small, evidence.ladder
     breakdown = conclude(evidence.question, evidence.trials).breakdown
+    breakdown = with_counted_guesses(breakdown, small.line_counts, spec.target)
     failures = Failures(small, ladder.runs, evidence.large_uneven, code.entry)
     result.fails += failures.fails
     removal = None

@@ -7,7 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from emucoll.harness.results.analysis.curves import LINEAR, ONE, QUADRATIC, Amount
-from emucoll.harness.scaling.estimate.breakdown import Breakdown, Impact, break_down
+from emucoll.harness.scaling.estimate.breakdown import (
+    Breakdown,
+    Impact,
+    break_down,
+    with_counted_guesses,
+)
 from emucoll.harness.scaling.estimate.recording.calls import COMPUTE, Site
 from emucoll.harness.scaling.estimate.recording.causes import Cause, CauseTime, Part
 from emucoll.harness.scaling.estimate.recording.users_lines import Line
@@ -191,6 +196,26 @@ def test_the_remedy_for_a_computation_fits_its_growth(
 ) -> None:
     top = longest(break_down([run_with(n, rank_s=(n / 100) ** power) for n in SIZES], TARGET))
     assert remedy in explain_computation(top, who, is_serial=False).fix
+
+
+QUADRATIC_COUNTS = {COMPUTES: {n: n * n for n in (16, 32, 64, 128)}}
+
+
+def test_a_quadratic_loop_leads_although_the_machine_was_slow_at_one_size() -> None:
+    slowness = {512: 1, 1024: 1, 2048: 2.1, 4096: 1}
+    runs = [run_with(n, n * 1e-4, factor * n * n * 14e-9) for n, factor in slowness.items()]
+    fitted = break_down(runs, TARGET)
+    assert longest(fitted).cause.site.line == WAITS
+    counted = with_counted_guesses(fitted, QUADRATIC_COUNTS, TARGET)
+    assert longest(counted).time.value == pytest.approx(TARGET**2 * 14e-9)
+    assert not (longest(counted).time.is_supported or counted.total.is_supported)
+
+
+def test_the_counts_of_small_jobs_do_not_raise_a_time_that_has_not_followed_them() -> None:
+    rank_s = {512: 0.2, 1024: 0.5, 2048: 0.3, 4096: 0.7}
+    fitted = break_down([run_with(n, rank_s=each) for n, each in rank_s.items()], TARGET)
+    assert not longest(fitted).time.is_supported
+    assert with_counted_guesses(fitted, QUADRATIC_COUNTS, TARGET) == fitted
 
 
 @pytest.mark.parametrize(("power", "may_never_end"), [(2, False), (1, True)])
