@@ -54,12 +54,12 @@ class Impact:
 
     @property
     def may_overload(self) -> bool:
-        """Whether many ranks poll here, so that their server may collapse in a larger job."""
+        """Whether so many ranks poll at this line that a larger job may overload the server."""
         return self.seen.has_many_pollers
 
     @property
     def is_open(self) -> bool:
-        """Whether it may take any time at the target, however little it has taken so far."""
+        """Whether the runs give no upper bound for this cause's time at the target."""
         return self.has_stopped_run or self.may_overload
 
     @property
@@ -74,12 +74,12 @@ class Impact:
 
     @property
     def chain_site(self) -> Site | None:
-        """Where each rank waits for another, if the ranks spend this time one after another."""
+        """The call at which each rank waits for its turn; None if the ranks do not take turns."""
         return self.seen.waiting_site if self.seen.is_chain(self.n) else None
 
     @property
     def is_in_groups(self) -> bool:
-        """Whether each link of that chain stands for a large group of ranks."""
+        """Whether the ranks take their turns in large groups."""
         return self.seen.ranks < _MIN_SHARE_OF_MANY * self.n
 
 
@@ -132,10 +132,8 @@ def break_down(runs: Sequence[Trial], target: int, surprise: Trial | None = None
             impact = replace(impact, time=Amount(least_s, guess_s, max(guess_s, time.high), False))
         impacts.append(impact)
 
-    total = add_up(impact.time for impact in impacts)
-    is_answer = _is_answer(total) and not any(impact.is_open for impact in impacts)
     least_s = max([largest.reached_s, *(impact.least_s for impact in impacts)])
-    return Breakdown(impacts, total._replace(is_supported=is_answer), least_s)
+    return Breakdown(impacts, _total_of(impacts), least_s)
 
 
 def with_counted_guesses(
@@ -152,11 +150,15 @@ def with_counted_guesses(
             guess_s = guess_from_executions(impact.seconds_by_size, executions[line], target)
             time = time._replace(value=max(time.value, guess_s), high=max(time.high, guess_s))
         impacts.append(replace(impact, time=time))
-    if impacts == breakdown.impacts:
+    if impacts == breakdown.impacts:  # a target that has finished keeps its exact total
         return breakdown
+    return replace(breakdown, impacts=impacts, total=_total_of(impacts))
+
+
+def _total_of(impacts: Sequence[Impact]) -> Amount:
     total = add_up(impact.time for impact in impacts)
-    is_answer = breakdown.total.is_supported and _is_answer(total)
-    return replace(breakdown, impacts=impacts, total=total._replace(is_supported=is_answer))
+    is_answer = _is_answer(total) and not any(impact.is_open for impact in impacts)
+    return total._replace(is_supported=is_answer)
 
 
 def _as_observed(time: CauseTime, runs: Sequence[Trial]) -> Impact:

@@ -60,15 +60,19 @@ def _far_apart(seconds: Mapping[int, float]) -> Mapping[int, float]:
 def guess_from_executions(
     seconds: Mapping[int, float], executions: Mapping[int, int], target: int
 ) -> float:
-    """Return what a line takes at the target if each of its executions stays as quick as it has
-    been. Return 0 unless the measured times have grown with the executions, which have no noise.
+    """Return a line's time at the target, as its projected number of executions times the shortest
+    measured time of one. Return 0 unless the measured times are about proportional to that number.
     """
     count = fit_largest(executions, target, is_measured=False)
-    sizes = sorted(_far_apart(seconds))[-MIN_POINTS:]
-    if len(sizes) < MIN_POINTS or not (count.estimate(target).is_supported and count.at(sizes[0])):
+    if not count.estimate(target).is_supported:
         return 0.0
-    each_s = [seconds[n] / count.at(n) for n in sizes]
-    return min(each_s) * count.at(target) if max(each_s) <= _MAX_SLOWDOWN * min(each_s) else 0.0
+    sizes = sorted(_far_apart(seconds))[-MIN_POINTS:]
+    per_execution_s = [seconds[n] / count.at(n) for n in sizes if count.at(n)]
+    if len(per_execution_s) < MIN_POINTS:
+        return 0.0
+    if max(per_execution_s) > _MAX_SLOWDOWN * min(per_execution_s):
+        return 0.0
+    return min(per_execution_s) * count.at(target)
 
 
 def growth_at_end(seconds: Mapping[int, float]) -> Curve:

@@ -78,13 +78,18 @@ def test_a_measured_computation_is_named_with_its_line_and_its_cause(
     kind: str, path: str, size: int, line: str, cause: str
 ) -> None:
     """Noise decides whether the fit is certain enough for a verdict, so the study `measured-growth`
-    judges that. A profile without a verdict still has to list the line.
+    judges that. A profile without a verdict has to give the same line as its reason.
     """
     code = {kind: path} | ({"allgather": "none"} if kind == "formation" else {})
     result = small_profile(max_size=size, **code)
-    named = result.findings if result.verdict is None else [result.verdict]
-    at_line = [each for each in named if each.location and line in source_at(each.location)]
-    assert any(cause in str(each.cause) for each in at_line), [each.text for each in named]
+    finding = result.verdict
+    if finding is None:
+        assert result.error is not None and result.error.code == ErrorCode.NO_BOTTLENECK
+        reason = str(result.error.evidence)
+        finding = next((cost for cost in result.findings if f" {cost.location} " in reason), None)
+        assert finding is not None, reason
+    assert line in source_at(finding.location), finding.text
+    assert cause in str(finding.cause)
 
 
 @full
