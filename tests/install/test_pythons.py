@@ -45,13 +45,19 @@ REQUIREMENTS = (*PROJECT["dependencies"], "hypothesis", "pytest", "pytest-timeou
 @pytest.mark.parametrize("tests", LAYER_TESTS)
 @pytest.mark.parametrize("version", PYTHONS)
 def test_the_layer_works_under(version: str, tests: str, tmp_path: Path) -> None:
-    assert_tests_pass(version, tests, "", tmp_path)
+    assert_tests_pass(version, "", tmp_path, tests)
 
 
 @pytest.mark.parametrize("tests", PROFILE_TESTS)
 @pytest.mark.parametrize("version", PYTHONS)
 def test_profiles_name_the_same_lines_under(version: str, tests: str, tmp_path: Path) -> None:
-    assert_tests_pass(version, tests, "not full", tmp_path)
+    assert_tests_pass(version, "not full and not alone", tmp_path, tests)
+
+
+@pytest.mark.alone
+@pytest.mark.parametrize("version", PYTHONS)
+def test_profiles_measure_the_same_times_under(version: str, tmp_path: Path) -> None:
+    assert_tests_pass(version, "not full and alone", tmp_path, *PROFILE_TESTS)
 
 
 @pytest.mark.parametrize("tests", USERS_CODE_TESTS)
@@ -59,10 +65,10 @@ def test_profiles_name_the_same_lines_under(version: str, tests: str, tmp_path: 
 def test_users_code_is_run_and_checked_alike_under(
     version: str, tests: str, tmp_path: Path
 ) -> None:
-    assert_tests_pass(version, tests, "not full", tmp_path)
+    assert_tests_pass(version, "not full", tmp_path, tests)
 
 
-def assert_tests_pass(version: str, tests: str, markers: str, tmp_path: Path) -> None:
+def assert_tests_pass(version: str, markers: str, tmp_path: Path, *tests: str) -> None:
     if version == sysconfig.get_python_version():
         pytest.skip(f"the tests themselves run under Python {version}")
     try:
@@ -73,7 +79,7 @@ def assert_tests_pass(version: str, tests: str, markers: str, tmp_path: Path) ->
     environment.pop("EMUCOLL_TEST_TORCH", None)  # that one is for this Python
     options = ("-m", markers, "-p", "no:cacheprovider", "--basetemp", tmp_path / "tests")
     done = subprocess.run(
-        [python, "-m", "pytest", *options, tests],
+        [python, "-m", "pytest", *options, *tests],
         cwd=CHECKOUT,
         env=environment,
         stdout=subprocess.PIPE,
