@@ -109,7 +109,8 @@ def test_without_perf_there_are_timers_and_a_remedy(tmp_path: Path) -> None:
         (tools / tool).symlink_to(shutil.which(tool) or tool)
     prepare(str(debian_nccl()))
     # In smaller jobs each timer shows a few milliseconds, so that noise decides which one leads.
-    sizes = "-np", "512..8192", "--ranks-per-host", 2, "--target", 98304
+    # At a target this near, the same timer leads whichever growth its noisy times suggest.
+    sizes = "-np", "512..8192", "--ranks-per-host", 2, "--target", 16384
     with Commands(tmp_path).start(
         "profile", "--library", debian_nccl(), *sizes, "--json", "--out", tmp_path / "out",
         env={"PATH": str(tools), "NCCL_MIN_NCHANNELS": "16"},
