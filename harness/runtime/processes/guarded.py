@@ -9,6 +9,7 @@ import faulthandler
 import fcntl
 import os
 import re
+import select
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -91,11 +92,16 @@ def init_guarded_child() -> None:
 @contextmanager
 def ending_with_parent() -> Iterator[None]:
     """Let the kernel send SIGIO, which ends this process, if the other end of stdin is closed
-    during the block. The parent must send nothing meanwhile.
+    before or during the block. The parent must send nothing meanwhile.
     """
     flags = fcntl.fcntl(0, fcntl.F_GETFL)
     fcntl.fcntl(0, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(0, fcntl.F_SETFL, flags | os.O_ASYNC)
+    # The kernel does not signal a pipe that was closed earlier, as during this process's imports.
+    hang_up = select.poll()
+    hang_up.register(0, select.POLLHUP)
+    if hang_up.poll(0):
+        signal.raise_signal(signal.SIGIO)
     try:
         yield
     finally:
