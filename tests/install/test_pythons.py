@@ -25,9 +25,9 @@ PROFILE_TESTS = (
     "tests/unit/scaling/profile/test_causes.py",
     "tests/unit/scaling/estimate/test_cpu_sampler.py",
     "tests/unit/scaling/profile/test_large_jobs.py",
-    "tests/unit/scaling/estimate/test_sampled_run.py",
     "tests/unit/scaling/profile/test_target.py",
 )
+MEASURING_TESTS = (*PROFILE_TESTS, "tests/unit/scaling/estimate/test_sampled_run.py")
 USERS_CODE_TESTS = (
     "tests/interop/test_script_files.py",
     "tests/interop/test_script_native.py",
@@ -57,7 +57,7 @@ def test_profiles_name_the_same_lines_under(version: str, tests: str, tmp_path: 
 @pytest.mark.alone
 @pytest.mark.parametrize("version", PYTHONS)
 def test_profiles_measure_the_same_times_under(version: str, tmp_path: Path) -> None:
-    assert_tests_pass(version, "not full and alone", tmp_path, *PROFILE_TESTS)
+    assert_tests_pass(version, "not full and alone", tmp_path, *MEASURING_TESTS)
 
 
 @pytest.mark.parametrize("tests", USERS_CODE_TESTS)
