@@ -37,6 +37,7 @@ MAPPINGS = {dict, Counter, OrderedDict, defaultdict}
 COLLECTIONS = {tuple, frozenset, list, set, deque, *MAPPINGS}
 LARGE = 64
 """The length from which an object is worth recognizing by its identity."""
+_UNIFORM_TYPES = {NoneType}, {bool}, {int}, {str}, {bytes}, {range}
 _COMPUTING_MODULES = {
     *("base64", "binascii", "bisect", "blake2", "builtins", "collections", "copy", "dataclasses"),
     *("functools", "hashlib", "heapq", "ipaddress", "itertools", "json", "math", "numpy"),
@@ -291,7 +292,7 @@ def _dictionary_of(instance: object) -> dict[str, Any]:
 
 def _is_uniform(items: Sequence[object]) -> bool:
     """Return whether there are many items, of one type for which `==` tells all."""
-    return len(items) > LARGE and set(map(type, items)) in ({int}, {str}, {bytes}, {range})
+    return len(items) > LARGE and set(map(type, items)) in _UNIFORM_TYPES
 
 
 @cache

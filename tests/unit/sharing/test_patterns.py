@@ -1,5 +1,6 @@
 """What ranks share of code as people write it, and what they never do."""
 
+import math
 import sys
 from pathlib import Path
 from textwrap import dedent, indent
@@ -7,6 +8,7 @@ from textwrap import dedent, indent
 import pytest
 
 from emucoll.sharing import reuse
+from emucoll.sharing.effects import Inputs
 from tests.unit.sharing.ranks import run_plainly, run_sharing
 
 IMPORTS = """\
@@ -272,11 +274,22 @@ def test_a_rank_that_changes_a_result_affects_no_other(name: str, tmp_path: Path
         "t = [[0]]\nfor _ in 1, 2:\n for _ in [0]: r = t[0]; r += 1,; t = [[5]]\n WAIT\nreturn r",
         "x = 0.0 if rank % 2 else -0.0; await comm.send([x for _ in range(n)])",
         "x = (1, 1.0, True)[rank % 3]; await comm.send([x for _ in range(n)])",
+        "x = [(0, False, None)[rank % 3]] * n; WAIT; await comm.send([each for each in x])",
+        "x = [False] * n; x[rank] = True; WAIT; await comm.send([each for each in x])",
     ],
 )
 def test_subtle_changes_and_differences_are_seen(text: str, tmp_path: Path) -> None:
     source = module_of(text.replace("WAIT", "await comm.send(0)"))
     assert run_sharing(source, tmp_path).said == run_plainly(source)
+
+
+@pytest.mark.parametrize("item", [None, False, 0, "host"])
+def test_the_key_of_a_list_with_an_item_for_each_rank_does_not_grow(item: object) -> None:
+    """Every rank makes a key, so work on each item would make the simulation quadratic."""
+    small, large = Inputs({}, math.inf), Inputs({}, math.inf)
+    small.add([item] * 100)
+    large.add([item] * 10_000)
+    assert len(large.key) == len(small.key)
 
 
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="Python 3.15 has introduced these")
