@@ -14,7 +14,8 @@ from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster
 
-AMPLE_S = 150
+AMPLE_S = 900
+"""A run may take a sixth of this. With less, a slow machine would now and then stop one."""
 MEASURED = {
     "BusyPolling",
     "check_in",

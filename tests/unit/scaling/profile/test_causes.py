@@ -301,7 +301,7 @@ def test_line_of_a_formation_is_named(name: str, size: int, code: str, law: str)
 @full
 def test_one_growing_request_of_a_formation_is_not_taken_for_many() -> None:
     code = {"formation": f"{FORMATIONS}:WaitsForAllHosts", "allgather": "none"}
-    result = small_profile(max_size=24_576, budget_s=900, **code)  # enough for a slow machine
+    result = small_profile(max_size=24_576, **code)
     verdict = result.verdict
     assert verdict is not None and max(result.simulated_sizes) == 24_576
     assert "store.wait(" in source_at(verdict.location)
