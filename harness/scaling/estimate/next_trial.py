@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from emucoll.guard import MAX_CPU_S
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
+from emucoll.harness.scaling.estimate.fits import fit_largest
 from emucoll.harness.scaling.estimate.ladder import ERROR_FACTOR, Ladder
-from emucoll.harness.scaling.estimate.needs import predict_rank_s
+from emucoll.harness.scaling.estimate.needs import predict_rank_s, rank_seconds
 from emucoll.harness.scaling.estimate.question import Question, usual_ranks
 from emucoll.harness.scaling.estimate.recording.users_lines import Line
 from emucoll.harness.scaling.estimate.trial import (
@@ -250,8 +251,16 @@ def _slow_lines(runs: Sequence[Trial], n: int) -> list[tuple[BusiestRank, int]]:
         if each.all_ranks_s > min_s
         and not each.is_shared_import
         and not any(run.is_serial(each.stack[-1]) for run in runs)
-        and predict_rank_s(runs, each.stack[-1], n) > SAMPLE_INTERVAL_S
+        and _may_get_samples(runs, each.stack[-1], n)
     ]
+
+
+def _may_get_samples(runs: Sequence[Trial], line: Line, n: int) -> bool:
+    """Without a timing, the fit is the answer. A few samples can make it steeper than the last
+    two runs are, and too uncertain for a figure.
+    """
+    fitted = fit_largest(rank_seconds(runs, line), n, is_measured=True)
+    return max(fitted.at(n), predict_rank_s(runs, line, n)) > SAMPLE_INTERVAL_S
 
 
 def _shows_a_line(run: Trial) -> bool:

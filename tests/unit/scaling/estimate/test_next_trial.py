@@ -3,6 +3,7 @@
 from itertools import pairwise
 
 import pytest
+from msgspec.structs import replace
 
 from emucoll.harness.scaling.estimate.conclude import Estimate
 from emucoll.harness.scaling.estimate.ladder import Ladder
@@ -117,6 +118,18 @@ def test_the_timings_go_up_to_the_target_until_one_is_stopped(
 ) -> None:
     made = Scripted(rank_s=lambda n: n * 1e-5, stops_timings=stops).estimate()
     assert [run.n for run in made.ladder.timings] == sizes
+
+
+def test_a_line_whose_few_samples_suggest_a_steep_growth_is_timed() -> None:
+    """The two largest runs alone would say that the line is too brief for that."""
+    samples = {128: 1, 256: 16, 512: 45}
+    design = Scripted(
+        lambda n: n * n / 2, rank_s=lambda n: samples[n] * 0.004 / n if n in samples else 6e-7 * n
+    )
+    target = replace(PROGRAM, nranks=16_384)
+    made = design.estimate(run=target, budget_s=10)
+    assert [run.n for run in made.ladder.runs] == list(samples)
+    assert made.ladder.timings[-1].n == target.nranks and made.total.is_supported
 
 
 @pytest.mark.parametrize(("formation", "runs_alone"), [("tcpstore", True), ("mine:Ring", False)])
