@@ -21,7 +21,7 @@ def main(store, rank, world_size):
     store.set(f"a/{rank}", "10.0.0.1")
     store.get(f"a/{(rank + 1) % world_size}")
 """
-TARGET = ("--target", 2048, "--budget", "3s")
+TARGET = ("--target", 2048)
 
 
 @pytest.fixture
