@@ -61,8 +61,9 @@ def flame_svg(
     whole_s = tree.total_s[0] or 1.0  # node 0 is the root; 1.0 avoids a division by zero
     left_shares = _left_edges(tree)
     bars, max_depth = [], 0
-    for node, name in enumerate(tree.names):
-        seconds = tree.total_s[node]
+    # The script finds a bar's callers and neighbours by this order, which is depth first.
+    for node in sorted(range(len(tree.names)), key=lambda node: (left_shares[node], node)):
+        name, seconds = tree.names[node], tree.total_s[node]
         if seconds / whole_s * _WIDTH_PX < _MIN_WIDTH_PX:
             continue
         max_depth = max(max_depth, tree.depths[node])

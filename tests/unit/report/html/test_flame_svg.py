@@ -37,6 +37,12 @@ def test_bars_are_as_wide_as_their_time() -> None:
     assert lefts[1:] == [0, 0, 0, 900]
 
 
+def test_each_bar_follows_its_caller_whatever_the_order_of_the_stacks() -> None:
+    stacks = [["main", "first", "tiny"], ["main", "second", "set"], ["main", "first", "sleep"]]
+    names = [bar.get("data-name") for bar in drawn(stacks, [1e-9, 1.0, 2.0]).iter(f"{SVG}g")]
+    assert names == ["rank", "main", "first", "sleep", "second", "set"]
+
+
 def test_names_are_escaped() -> None:
     root = drawn([[NASTY]], [1.0])
     (script,) = root.iter(f"{SVG}script")  # the one that zooms
