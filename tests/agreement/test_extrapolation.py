@@ -2,19 +2,21 @@
 
 import random
 import re
+from functools import partial
 
 import msgspec
 import pytest
 
 from emucoll.api import project
 from emucoll.harness.runtime.simulation.tasks import Task, Times
-from emucoll.harness.scaling.estimate.projection.first_parts import question_of
+from emucoll.harness.scaling.estimate.projection import first_parts
 from emucoll.harness.scaling.estimate.projection.phases import times_of
 from emucoll.harness.scaling.estimate.projection.simulators import simulate
 from emucoll.harness.scaling.estimate.projection.uncertainty import (
     quantile_interval,
     sample_clusters,
 )
+from emucoll.harness.scaling.estimate.question import ask
 from emucoll.harness.scaling.estimate.search import estimate
 from emucoll.harness.scaling.project.options import parse_project_spec
 from emucoll.harness.scaling.project.tasks import make_task
@@ -27,15 +29,19 @@ DESIGNS = "tests.planted.extrapolated"
 ALTERNATING = f"{DESIGNS}:alternating"
 
 
+@pytest.fixture(autouse=True)
+def without_computation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These designs hardly compute, so a sample that hits one of their lines is only noise."""
+    monkeypatch.setattr(first_parts, "ask", partial(ask, measures_computation=False))
+
+
 def task_of(n: int, cluster: Cluster | None = None, **options: object) -> Task:
     spec = parse_project_spec({"np": n, "cluster": CLUSTER, **options})
     return make_task(spec.names[0], n, spec, cluster or find_cluster(CLUSTER, n))
 
 
 def extrapolate(task: Task, max_np: int) -> Times:
-    """These designs hardly compute, so a sample that hits one of their lines is only noise."""
-    question = msgspec.structs.replace(question_of(task), max_np=max_np, measures_computation=False)
-    return times_of(estimate(question))
+    return times_of(estimate(msgspec.structs.replace(first_parts.question_of(task), max_np=max_np)))
 
 
 @pytest.mark.full
@@ -94,9 +100,7 @@ def test_the_interval_of_the_critical_path_agrees_with_a_simulation_of_each_draw
 ) -> None:
     n, draws = 256, 40
     [plan] = project(np=n, cluster=CLUSTER, draws=draws, advice=False, **design).plans
-    assert plan.total_s - plan.computing_s == pytest.approx(
-        simulate(task_of(n, **design)).total_s, rel=0.05
-    )
+    assert plan.total_s == pytest.approx(simulate(task_of(n, **design)).total_s, rel=0.05)
     samples = sample_clusters(find_cluster(CLUSTER, n), draws, seed=1)
     drawn = quantile_interval([simulate(task_of(n, each, **design)).total_s for each in samples])
     assert (plan.low_s, plan.high_s) == pytest.approx(drawn, rel=0.1)
