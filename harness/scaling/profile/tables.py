@@ -77,9 +77,9 @@ def format_exponent(fit: Finding | GrowthFigure) -> str:
 
 
 def _kind_at_target(fit: Finding | GrowthFigure) -> str:
-    """Return the `kind`, unless that would pass off a fit to smaller simulations as simulated."""
-    is_projected = fit.simulated_at_target is False or fit.at_target_low is not None
-    return "projected" if fit.kind == "simulated" and is_projected else fit.kind
+    """Return the `kind`, unless that would pass off a fit as measured or simulated."""
+    is_from_smaller_jobs = fit.kind == "simulated" and fit.simulated_at_target is False
+    return "projected" if is_from_smaller_jobs or fit.at_target_low is not None else fit.kind
 
 
 def _format_range(figure: GrowthFigure) -> str | None:

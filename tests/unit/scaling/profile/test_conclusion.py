@@ -13,6 +13,7 @@ from emucoll.harness.scaling.profile.costs import Costs, JobCost, Place, Quantit
 from emucoll.harness.scaling.profile.report import build_report
 from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.tables import profile_tables
 
 SIZES, TARGET = (100, 200, 400, 800, 1600), 100_000
 Truth = Callable[[int], float]
@@ -172,3 +173,10 @@ def test_a_noisy_cost_leaves_the_verdict_to_one_that_it_cannot_reach() -> None:
 def test_two_sizes_decide_nothing() -> None:
     result = profile_of(cost("a.py:1", linear(50), sizes=SIZES[:2]))
     assert result.error is not None and "Only 100 and 200 ranks" in str(result.error.evidence)
+
+
+def test_a_figure_that_is_extrapolated_from_measurements_is_not_called_measured() -> None:
+    result = profile_of(cost("mine.py:5", linear(100), resource="cpu"))
+    assert result.spec is not None and result.findings[0].kind == "measured"
+    findings = profile_tables(result, result.spec)[0]
+    assert findings is not None and [row[-1] for row in findings.rows] == ["projected"]
