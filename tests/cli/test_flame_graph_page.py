@@ -64,7 +64,6 @@ def test_a_key_shows_a_bars_time_and_source_on_a_telephone(tmp_path: Path) -> No
     result = small_profile(program="examples.slow_startup:main")
     (tmp_path / "result.json").write_bytes(to_json(result))
     write_report(str(tmp_path))
-    codes = {finding.location: finding.excerpt for finding in result.findings if finding.excerpt}
     field = "document.querySelector('.flame input').getBoundingClientRect()"
     shown = "[...document.querySelectorAll('[data-location]:not([hidden])')]"
     with browser.browser(tmp_path) as page:
@@ -84,10 +83,14 @@ def test_a_key_shows_a_bars_time_and_source_on_a_telephone(tmp_path: Path) -> No
         assert press("ArrowUp").startswith("the whole job: ")
 
         bars = page.evaluate("[...document.querySelectorAll('.flame g')].map(g => g.dataset.name)")
-        in_graph = [place for place in codes if any(bar.endswith(f"({place})") for bar in bars)]
-        assert len(in_graph) > 1
-        for place in in_graph:
-            bar = f"""document.querySelector('.flame g[data-name$="({place})"]')"""
+        assert "sleep" in bars and "main (examples/slow_startup.py:13)" in bars
+        place = None
+        for index, name in list(enumerate(bars))[1:]:
+            if name == "sleep":  # it belongs to the line above it
+                place = "examples/slow_startup.py:22"
+            elif name.endswith(")"):
+                place = name[name.index("(") + 1 : -1]
+            bar = f"document.querySelectorAll('.flame g')[{index}]"
             page.evaluate(f"{bar}.dispatchEvent(new Event('click'))")
             assert page.evaluate(f"{shown}.map(each => each.dataset.location)") == [place]
         assert page.errors == []

@@ -88,7 +88,7 @@ def target_section(result: ProfileResult) -> Section | Missing | None:
         finding.location: finding.excerpt
         for finding in result.findings
         if finding.location and finding.excerpt
-    }
+    } | result.excerpts
     explanation = (
         "A bar is a part of the one above it: a phase, a function, a line or a cause. Its width is "
         "its time in the job that the title names. Click on a bar to zoom in and see its time, and "

@@ -1,10 +1,12 @@
 """Measures the costs of a program, a formation or an AllGather in virtual time."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import msgspec
 
+from emucoll.harness.results.analysis.curves import Amount
 from emucoll.harness.results.analysis.growth_models import MIN_POINTS
 from emucoll.harness.results.failures import interrupted_result
 from emucoll.harness.results.schema import RunFailed
@@ -26,7 +28,11 @@ from emucoll.harness.scaling.estimate.wording import describe_run, describe_targ
 from emucoll.harness.scaling.profile.causes.decide.failures import Failures
 from emucoll.harness.scaling.profile.causes.decide.timeouts import find_long_waits
 from emucoll.harness.scaling.profile.causes.explain.costs import CostsOfLines
-from emucoll.harness.scaling.profile.causes.explain.stacks import seen_stacks, stacks_at_target
+from emucoll.harness.scaling.profile.causes.explain.stacks import (
+    excerpts_of,
+    seen_stacks,
+    stacks_at_target,
+)
 from emucoll.harness.scaling.profile.causes.explain.warnings import (
     MEMORY_NOT_MEASURED,
     collect_warnings,
@@ -108,7 +114,7 @@ def follow_causes(
     removal = None
     try:
         if not (evidence.was_interrupted or result.fails):
-            _judge_timeouts(result, evidence)
+            _judge_timeouts(result, evidence, breakdown.total)
         if spec.explains and breakdown.impacts and not evidence.was_interrupted:
             bar.show("simulating the job without its bottleneck", _ESTIMATE_SHARES[1])
             worst_first = sorted(breakdown.impacts, key=lambda impact: -impact.time.value)
@@ -119,6 +125,7 @@ def follow_causes(
     _describe_runs(result, evidence)
     result.warnings[:0] = collect_warnings(small, [*ladder.runs, *ladder.timings], breakdown)
     result.warnings += [MEMORY_NOT_MEASURED] * (evidence.allocations is None) + failures.warnings
+    result.excerpts = excerpts_of(impact.seen for impact in breakdown.impacts)
     costs = _explain(evidence, code, breakdown, removal)
     costs.failure = failures.fatal
     if evidence.was_interrupted:
@@ -162,9 +169,10 @@ def _measure_larger_jobs(evidence: _Evidence, bar: _ProgressBar) -> None:
         evidence.large_uneven = run_trial(question, Request(n=n, max_cpu_s=_UNEVEN_S))
 
 
-def _judge_timeouts(result: ProfileResult, evidence: _Evidence) -> None:
+def _judge_timeouts(result: ProfileResult, evidence: _Evidence, total: Amount) -> None:
     small, ladder = evidence.small, evidence.ladder
-    for wait in find_long_waits(ladder.finished(), small.spec.target):
+    total_s = total.value if total.is_supported else math.inf
+    for wait in find_long_waits(ladder.finished(), small.spec.target, total_s):
         if not small.fails_if_timeout_expires(wait.line):
             continue
         if wait.failure is not None and not ladder.has_finished_target:

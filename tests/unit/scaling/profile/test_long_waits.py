@@ -1,5 +1,6 @@
 """Whether a wait would outlast its timeout at the target, from waits that the test gives."""
 
+import math
 from collections.abc import Callable
 
 import pytest
@@ -14,11 +15,11 @@ LINE = Line("mine.py", 5, "main")
 BySize = Callable[[int], float]
 
 
-def long_waits(seconds: BySize, timeout_s: BySize) -> list[LongWait]:
+def long_waits(seconds: BySize, timeout_s: BySize, total_s: float = math.inf) -> list[LongWait]:
     runs = [
         Trial(n=n, ending="finished", waits=[Wait(LINE, seconds(n), timeout_s(n))]) for n in SIZES
     ]
-    return list(find_long_waits(runs, TARGET))
+    return list(find_long_waits(runs, TARGET, total_s))
 
 
 @pytest.mark.parametrize(("timeout_s", "failures"), [(50, [True]), (190, [False]), (210, [])])
@@ -28,6 +29,18 @@ def test_a_wait_of_100_s_fails_or_is_warned_of(timeout_s: float, failures: list[
     for wait in found:
         assert (wait.line, wait.warning.code) == (LINE, "near-timeout")
         assert wait.failure is None or wait.failure.is_projected
+
+
+def test_no_wait_is_longer_than_the_whole_job() -> None:
+    [wait] = long_waits(lambda n: n / 1000, lambda _: 120, total_s=80)
+    assert "takes 80 s (projected), and its timeout is 120 s" in wait.warning.text
+    assert long_waits(lambda n: n / 1000, lambda _: 120, total_s=50) == []
+
+
+def test_a_wait_whose_range_includes_its_timeout_may_fail_on_this_cluster() -> None:
+    seconds = dict(zip(SIZES, (0.066, 0.125, 0.26, 0.5, 1.03), strict=True))
+    [wait] = long_waits(seconds.__getitem__, lambda _: 95)
+    assert wait.failure is None and "may fail there" in wait.warning.text
 
 
 def test_a_timeout_that_grows_with_the_job_keeps_up() -> None:

@@ -27,9 +27,10 @@ class LongWait(NamedTuple):
     """Is given if the whole range of the wait lies above the timeout."""
 
 
-def find_long_waits(runs: Sequence[Trial], target: int) -> Iterator[LongWait]:
+def find_long_waits(runs: Sequence[Trial], target: int, total_s: float) -> Iterator[LongWait]:
     """Compare the fitted wait of each line with its timeout, which some programs compute from the
-    size. `runs` have finished, and are in ascending order.
+    size. `runs` have finished, and are in ascending order. `total_s` is the time of the whole job,
+    which rests on more evidence than a fit of one wait.
     """
     runs = [run for run in runs if run.waits]
     for line in dict.fromkeys(wait.line for run in runs[-1:] for wait in run.waits):
@@ -41,18 +42,23 @@ def find_long_waits(runs: Sequence[Trial], target: int) -> Iterator[LongWait]:
         low_s, seconds, _, is_supported = growth.estimate(target)
         if not is_supported:
             low_s = seconds = _least_s({n: wait.seconds for n, wait in waits.items()}, target)
-        if _SLOWER_CLUSTER * seconds <= timeout_s:
+        seconds, would_fail = min(seconds, total_s), low_s > timeout_s
+        if _SLOWER_CLUSTER * seconds <= timeout_s and not would_fail:
             continue
         location = location_of(line)
+        risk = (
+            "may fail there, although the range of that time begins below the timeout"
+            if seconds > timeout_s
+            else "would fail there on a cluster that is slower than the simulated one"
+        )
         text = (
-            f"With {target:,} ranks, a wait at {location} takes more than half of its timeout: "
-            f"{format_duration(seconds)} of {format_duration(timeout_s)}. The job would fail there "
-            "on a cluster that is slower than the simulated one."
+            f"With {target:,} ranks, a wait at {location} takes {format_duration(seconds)} "
+            f"(projected), and its timeout is {format_duration(timeout_s)}. The job {risk}."
         )
         what = f"A rank waits for longer than its timeout of {format_duration(timeout_s)}."
         failure = JobFailure(what=what, location=location, is_projected=True)
         warning = RunWarning(code=NEAR_TIMEOUT, text=text)
-        yield LongWait(line, warning, failure if low_s > timeout_s else None)
+        yield LongWait(line, warning, failure if would_fail else None)
 
 
 def _least_s(seconds: Mapping[int, float], target: int) -> float:

@@ -1,6 +1,6 @@
 """Divides the job's time into the call stacks of its flame graph."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from emucoll.harness.scaling.estimate.breakdown import Breakdown
 from emucoll.harness.scaling.estimate.recording.calls import (
@@ -12,6 +12,7 @@ from emucoll.harness.scaling.estimate.recording.calls import (
     Kind,
 )
 from emucoll.harness.scaling.estimate.recording.causes import CauseTime
+from emucoll.harness.scaling.estimate.recording.source_lines import excerpt
 from emucoll.harness.scaling.estimate.recording.users_lines import location_of
 from emucoll.harness.scaling.estimate.trial import Trial
 from emucoll.harness.scaling.profile.schema import SeenStacks, StackTime
@@ -52,6 +53,18 @@ def seen_stacks(largest: Trial, breakdown: Breakdown) -> SeenStacks:
             return SeenStacks(n=impact.n, is_lower_bound=True, stacks=stacks)
     stacks = [stack for time in largest.causes for stack in _stacks(time, time.seconds)]
     return SeenStacks(n=largest.n, is_lower_bound=False, stacks=stacks)
+
+
+def excerpts_of(times: Iterable[CauseTime]) -> dict[str, str]:
+    """Return the source around each line in the stacks of some causes, by its location."""
+    lines = {
+        line
+        for time in times
+        for part in time.parts
+        for line in (*part.callers, time.cause.site.line)
+    }
+    found = {location_of(line): excerpt(line.file, line.number) for line in sorted(lines)}
+    return {location: text for location, text in found.items() if text}
 
 
 def _stacks(time: CauseTime, seconds: float) -> Iterator[StackTime]:
