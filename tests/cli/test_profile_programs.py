@@ -109,7 +109,8 @@ def test_a_formation_with_a_thread_is_answered_from_sockets_alone(
 def test_samples_find_the_line_that_computes(
     emucoll: Commands, tmp_path: Path, name: str, entity: str
 ) -> None:
-    sizes = ("-np", "8,16,32,48,64", "--target", 256, "--repeat", 1, "--out", tmp_path)
+    # On a busy machine, py-spy can miss all of a single short run.
+    sizes = ("-np", "8,16,32,48,64", "--target", 256, "--repeat", 2, "--out", tmp_path)
     with emucoll.start("profile", *program(name), *sizes, "--json", cwd=CHECKOUT) as running:
         ended = running.end(800)
     verdict = ended.document["verdict"]
