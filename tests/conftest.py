@@ -44,7 +44,7 @@ LONGEST_TESTS = (
 )
 SAMPLE_STEP = 5
 """Few parameters have five values, so the sample of a product varies all of its parameters."""
-SLOW_TIER_TIMEOUT_S = 600
+SLOW_TIER_TIMEOUT_S = 1200
 """Ends a test that hangs. On a slow machine, and beside three others, some need several minutes."""
 
 

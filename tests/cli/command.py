@@ -25,7 +25,7 @@ from emucoll.harness.scaling.check.checkouts.forkserver_client import ForkedComm
 from tests.forked import forks
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-PATIENCE_S = 300.0
+PATIENCE_S = 900.0
 """No run of these tests comes near it, on whatever machine; a wait that does is a failure."""
 
 

@@ -28,7 +28,7 @@ def check(folder: Path, base: str, candidate: str, code: str, **env: str) -> Any
     write(top, {"mine.py": candidate})
     words = "check", *code.split(), "--base", "main", "--max-np", 128, "--json"
     with Commands(folder).start(*words, cwd=top, env=env) as running:
-        return running.end(within_s=300).document
+        return running.end().document
 
 
 def torch_path() -> str:

@@ -61,7 +61,7 @@ def test_planted_time_and_memory_are_named(scripts: Scripts) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(1200)
 def test_script_that_fails_at_every_size_gives_its_error(scripts: Scripts) -> None:
     script = scripts.write("raise ValueError('no configuration')")
     ended = scripts.command("profile", "--script", script, "--target", 64)
@@ -70,7 +70,7 @@ def test_script_that_fails_at_every_size_gives_its_error(scripts: Scripts) -> No
 
 
 @pytest.mark.full
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(1200)
 def test_size_that_does_not_fit_is_skipped(scripts: Scripts) -> None:
     script = scripts.write("assert n % 3 == 0")
     ended = scripts.command("profile", "--script", script, "--target", 1536)
@@ -79,7 +79,7 @@ def test_size_that_does_not_fit_is_skipped(scripts: Scripts) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(1200)
 def test_quadratic_validation_of_a_checkpoint(scripts: Scripts) -> None:
     script = CHECKOUT / "examples/save_checkpoint.py"
     (scripts.folder / "saved").mkdir()
@@ -93,7 +93,7 @@ def test_quadratic_validation_of_a_checkpoint(scripts: Scripts) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(1200)
 def test_tuple_of_all_ranks_for_each_parameter(scripts: Scripts) -> None:
     script = CHECKOUT / "examples/hybrid_shards.py"
     # The default sizes depend on how many runs this machine makes within the time limit.

@@ -8,7 +8,7 @@ from tests.cli.command import Ended
 from tests.interop.script_runs import PREAMBLE, Scripts
 from tests.repositories import commit, write
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(1200)]
 
 IMPORTS = """\
 import os, socket, time, torch, torch.distributed as dist

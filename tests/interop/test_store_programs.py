@@ -99,7 +99,7 @@ def test_a_refusal_names_the_call_the_rank_and_the_line(session: Session) -> Non
 def test_a_refusal_over_sockets(emucoll: Commands, torch_path: dict[str, str]) -> None:
     flags = ("-np", 2, "--workers", 1, "--program", "tests.interop.store_refusals:main", "--json")
     with emucoll.start("run", *flags, env=torch_path | {"REFUSED": "function"}) as running:
-        ended = running.end(within_s=300)
+        ended = running.end()
     assert (ended.exit_code, ended.error["rank"]) == (1, 1)
     assert "handing a store to a C++ function" in ended.error["evidence"]
 

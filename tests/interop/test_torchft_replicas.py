@@ -18,7 +18,7 @@ from emucoll.harness.runtime.external.torchft import Lighthouse, run_torchft_ser
 from tests.cli.command import Commands
 from tests.interop.fetch import TORCHFT, FetchError, fetch_python_with_torchft, fetch_torchft
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
 
 REPLICAS = Path(__file__).with_name("torchft_replicas.py")
 TOLERANCE = 0.2

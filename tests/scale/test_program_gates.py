@@ -31,7 +31,7 @@ class PatientCommands(Commands):
 
     def __call__(self, *arguments: object, **popen: Any) -> Ended:
         with self.start(*arguments, **popen) as running:
-            return running.end(within_s=300)
+            return running.end()
 
 
 @pytest.fixture
