@@ -256,8 +256,8 @@ def _slow_lines(runs: Sequence[Trial], n: int) -> list[tuple[BusiestRank, int]]:
 
 
 def _may_get_samples(runs: Sequence[Trial], line: Line, n: int) -> bool:
-    """Without a timing, the fit is the answer. A few samples can make it steeper than the last
-    two runs are, and too uncertain for a figure.
+    """Return whether one of `n` ranks may compute at a line for long enough to be sampled. The fit
+    counts too, because a few samples can make it so steep that only a timing can give a figure.
     """
     fitted = fit_largest(rank_seconds(runs, line), n, is_measured=True)
     return max(fitted.at(n), predict_rank_s(runs, line, n)) > SAMPLE_INTERVAL_S

@@ -282,7 +282,9 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     seen_stacks: SeenStacks | None = None
     """If that time has no figure, the run of your own code that the flame graph shows instead."""
     excerpts: dict[str, str] = msgspec.field(default_factory=dict)
-    """For a program, a formation or an AllGather, the source around each line of these stacks."""
+    """The source code around each line in the flame graph, by `file:line`. It is filled only for
+    your own program, formation or AllGather.
+    """
     advice: list[Advice] | None = None
     """For a built-in workload, the changes that saved time in a simulation of the target, the best
     first. It is None if none were tried.

@@ -47,7 +47,7 @@ def find_long_waits(runs: Sequence[Trial], target: int, total_s: float) -> Itera
             continue
         location = location_of(line)
         risk = (
-            "may fail there, although the range of that time begins below the timeout"
+            "may fail there, but the projection is too uncertain to be sure"
             if seconds > timeout_s
             else "would fail there on a cluster that is slower than the simulated one"
         )
