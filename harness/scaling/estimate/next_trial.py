@@ -167,7 +167,7 @@ class _Climb:
         repeated = {trial.n for trial in self._ladder.trials if trial.uncharged_lines}
         is_renewed = self._uncharged and largest.n not in self._demanded
         done = self._tried & repeated if is_renewed else self._tried
-        if largest.n not in done:
+        if largest.n not in done or self._needs_confirming(largest):
             return largest.n
         wanted = [n for n in self._sizes if n < largest.n][: MIN_POINTS - 1]
         having = [run.n for run in runs if run.seconds_of(largest.causes[0].cause)]
@@ -178,6 +178,23 @@ class _Climb:
         allowed_s = max(self._left_s, largest.cpu_s)
         untried = (n for n in wanted if n not in done)
         return next((n for n in untried if self._ladder.fits(n, allowed_s)), None)
+
+    def _needs_confirming(self, run: Trial) -> bool:
+        """Return whether only this run shows an arbitrary rank at some line. If the machine stalls,
+        its time goes to whichever rank and line were running, and a second run does not have it.
+        """
+        others = [
+            trial for trial in self._ladder.trials if trial.kind == "sampled" and trial is not run
+        ]
+        if run.n in (*self._demanded, *(other.n for other in others)):
+            return False
+        return any(
+            each.is_alone
+            and each.seconds > NOTABLE_S
+            and each.rank not in usual_ranks(run.n)
+            and not any(other.computes_at(each.stack) for other in others)
+            for each in run.busiest_ranks
+        )
 
 
 def _lines_of_all_ranks(run: Trial) -> Iterator[Line]:
@@ -243,7 +260,7 @@ def _slow_lines(runs: Sequence[Trial], n: int) -> list[tuple[BusiestRank, int]]:
     """Return the lines at which the ranks of the last run compute much, and at the same time, each
     with the size of that run. A timing of a few ranks may be too brief to show any line.
     """
-    last = next((run for run in runs[::-1] if _shows_a_line(run)), runs[-1])
+    last = next(run for run in runs[::-1] if run.kind != "timing" or _shows_a_line(run))
     min_s = max(NOTABLE_S, _MIN_SHARE * sum(each.all_ranks_s for each in last.busiest_ranks))
     return [
         (each, last.n)

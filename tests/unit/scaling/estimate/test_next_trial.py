@@ -1,16 +1,19 @@
 """Which trials an estimate makes, and what it concludes from them."""
 
+from collections.abc import Callable
 from itertools import pairwise
 
 import pytest
 from msgspec.structs import replace
 
+from emucoll.harness.scaling.estimate.child.process import OnStatus
 from emucoll.harness.scaling.estimate.conclude import Estimate
 from emucoll.harness.scaling.estimate.ladder import Ladder
 from emucoll.harness.scaling.estimate.needs import predict_cost
 from emucoll.harness.scaling.estimate.next_trial import fractions_of
 from emucoll.harness.scaling.estimate.question import Question
-from emucoll.harness.scaling.estimate.trial import Trial
+from emucoll.harness.scaling.estimate.search import estimate
+from emucoll.harness.scaling.estimate.trial import BusiestRank, Request, Trial
 from emucoll.harness.scaling.estimate.wording import describe_target, explain_unfinished
 from emucoll.harness.spec.run import Spec
 from tests.unit.scaling.estimate.scripted import (
@@ -20,6 +23,7 @@ from tests.unit.scaling.estimate.scripted import (
     MAX_BYTES,
     PROGRAM,
     TARGET,
+    WAITS,
     Scripted,
 )
 
@@ -130,6 +134,53 @@ def test_a_line_whose_few_samples_suggest_a_steep_growth_is_timed() -> None:
     made = design.estimate(run=target, budget_s=10)
     assert [run.n for run in made.ladder.runs] == list(samples)
     assert made.ladder.timings[-1].n == target.nranks and made.total.is_supported
+
+
+def with_pause(design: Scripted, rank: int, is_paused: Callable[[Request], bool]) -> Estimate:
+    """Return the estimate of a design in which one rank takes 40 ms at the line that waits."""
+
+    def run(question: Question, request: Request, on_status: OnStatus) -> Trial:
+        trial = design(question, request, on_status)
+        if not is_paused(request):
+            return trial
+        paused = BusiestRank((WAITS,), rank, 0.04, is_alone=True, all_ranks_s=0.04)
+        return replace(trial, busiest_ranks=[*trial.busiest_ranks, paused])
+
+    return estimate(Question(run=PROGRAM, max_bytes=MAX_BYTES), run=run)
+
+
+def sampled_sizes(made: Estimate) -> list[int]:
+    return [trial.n for trial in made.ladder.trials if trial.kind == "sampled"]
+
+
+@pytest.mark.parametrize("position", [-1, -2], ids=["largest run", "smaller run"])
+def test_a_stall_of_the_machine_is_neither_timed_nor_blamed(position: int) -> None:
+    design = Scripted(lambda n: n * n)
+    undisturbed = design.estimate()
+    stalls, timed_lines = [undisturbed.extrapolated_from[position]], []
+
+    def stalls_once(request: Request) -> bool:
+        timed_lines.extend(request.timing.lines if request.timing else ())
+        return request.n in stalls and bool(stalls.pop())
+
+    made = with_pause(design, 15, stalls_once)
+    assert not stalls and not timed_lines
+    assert made.computing_s() == 0 and made.total == undisturbed.total
+
+
+@pytest.mark.parametrize(("rank", "repeats"), [(15, 1), (0, 0)])
+def test_a_computation_that_only_the_largest_run_has_is_kept(rank: int, repeats: int) -> None:
+    design = Scripted(lambda n: n * n)
+    largest = design.estimate().extrapolated_from[-1]
+    made = with_pause(design, rank, lambda request: request.n >= largest)
+    assert made.computing_s() == pytest.approx(0.04)
+    assert sampled_sizes(made).count(largest) == 1 + repeats
+
+
+def test_a_computation_that_several_runs_show_costs_no_further_run() -> None:
+    design = Scripted(lambda n: n * n)
+    sizes = sampled_sizes(with_pause(design, 15, lambda _: True))
+    assert len(set(sizes)) == len(sizes)
 
 
 @pytest.mark.parametrize(("formation", "runs_alone"), [("tcpstore", True), ("mine:Ring", False)])
