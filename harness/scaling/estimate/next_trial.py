@@ -189,11 +189,11 @@ class _Climb:
         if run.n in (*self._demanded, *(other.n for other in others)):
             return False
         return any(
-            each.is_alone
-            and each.seconds > NOTABLE_S
-            and each.rank not in usual_ranks(run.n)
-            and not any(other.computes_at(each.stack) for other in others)
-            for each in run.busiest_ranks
+            busiest.is_alone
+            and busiest.seconds > NOTABLE_S
+            and busiest.rank not in usual_ranks(run.n)
+            and not any(other.computes_at(busiest.stack) for other in others)
+            for busiest in run.busiest_ranks
         )
 
 
