@@ -32,6 +32,11 @@ class Ladder:
         self.runs = [by_size[n] for n in sorted(by_size)]
         """The runs of whole jobs, by ascending size."""
         self.at_target = by_size.get(question.target)
+        starts_s = (trial.start_s for trial in self.trials if trial.kind == "sampled")
+        self.start_s = max([question.start_s, *starts_s])
+        """The CPU time before a trial's first rank starts. Only a new process shows how long the
+        imports of installed packages take, which is several seconds for PyTorch.
+        """
         self.timings = [trial for trial in self.trials if trial.kind == "timing"]
         self.formation = next((trial for trial in self.trials if trial.kind == "formation"), None)
         """The run of the target's formation alone, if there was one."""
@@ -61,7 +66,7 @@ class Ladder:
         known = self.finished(below=n) or self.finished()
         need = predict(known, n) if known else Need()
         size_bytes = max(need.size_bytes, n * MIN_BYTES_PER_RANK)
-        return need._replace(cpu_s=self.question.start_s + need.cpu_s, size_bytes=size_bytes)
+        return need._replace(cpu_s=self.start_s + need.cpu_s, size_bytes=size_bytes)
 
     def fits(self, n: int, cpu_s: float) -> bool:
         """Return whether a size is predicted to finish in this time and the other limits."""

@@ -42,7 +42,7 @@ _MAX_SLOWDOWN = 8
 """How much slower than predicted a line may get when its data outgrows a cache."""
 _PARALLEL_FACTOR = 4
 """A chain of the leaders of hosts has an eighth of the ranks, and a brief rank has no sample."""
-_SEARCH_S = 4.0
+_SEARCH_S = 3.0
 """The CPU time in which a timing may reach its lines, before anything is known about that."""
 
 
@@ -150,7 +150,7 @@ class _Climb:
         # A long step ends at the size that is near enough to predict the largest.
         longest = min(_MAX_STEP * largest.n, self._sizes[0] / _MAX_STEP)
         for n in larger:
-            is_quick = n <= longest and ladder.fits(n, min(left_s, question.start_s + _QUICK_S))
+            is_quick = n <= longest and ladder.fits(n, min(left_s, ladder.start_s + _QUICK_S))
             if is_quick or (n <= 4 * largest.n and ladder.fits(n, left_s / 4)):
                 return n
         return larger[-1] if larger and ladder.fits(larger[-1], left_s) else None
@@ -243,11 +243,11 @@ def _next_timing(ladder: Ladder) -> Request | None:
     left_s = allowed_s - sum(timing.cpu_s for timing in timings)
     # If several ranks take too long, fewer samples have to tell which one is the busiest.
     choices = (_ranks_to_time(wanted, n, min_s) for min_s in (CLEAR_S, NOTABLE_S))
-    affordable = (ranks for ranks in choices if question.start_s + len(ranks) * rank_s <= left_s)
+    affordable = (ranks for ranks in choices if ladder.start_s + len(ranks) * rank_s <= left_s)
     if (chosen := next(affordable, None)) is None:
         return None
     # The ranks may come to their lines only when the whole job has got there.
-    reaching_s = _SEARCH_S + bool(wanted) * 2 * ladder.need(n).simulating_s
+    reaching_s = ladder.start_s + _SEARCH_S + bool(wanted) * 2 * ladder.need(n).simulating_s
     call_stacks = [call.stack for call in ladder.finished()[-1].made_calls]
     return Request(
         n=n,

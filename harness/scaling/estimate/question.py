@@ -29,7 +29,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     max_bytes: int
     """The memory that one trial may use."""
     start_s: float = START_S
-    """The CPU time of a trial's process before its first rank starts."""
+    """The least CPU time that a trial's process takes before its first rank starts."""
     budget_s: float = TARGET_BUDGET_S
     """The CPU time that the run of the target may take. Smaller runs get a share of it on top."""
     rank_order: str = "host"

@@ -163,8 +163,10 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     long_lists: list[LongList] = []
     cpu_s: float = 0.0
     """The CPU time of the run on this machine."""
+    start_s: float = 0.0
+    """The part of it in which a sampled run's process has loaded emucoll and the user's code."""
     running_s: float = 0.0
-    """The part of it that came after its process had started."""
+    """The part of it that came after that."""
     grown_bytes: int = 0
     """The memory that the process has gained in that time."""
     peak_rss_bytes: int = 0

@@ -125,6 +125,10 @@ class CpuSampler:
         pairs = ((sampled, self.refined((sampled,))[-1]) for sampled in self._timers)
         return [(sampled, slow) for sampled, slow in pairs if slow != sampled]
 
+    def forget_recent(self) -> None:
+        """Keep the samples so far out of `busiest_stack`."""
+        self._recent.clear()
+
     def busiest_stack(self) -> Stack:
         """Return the stack that has most of the recent samples, including emucoll's work for it."""
         seconds: dict[Stack, float] = defaultdict(float)

@@ -162,6 +162,7 @@ class SampledSimulation:
                 times = time_all_ranks(Task(without_allgather(spec), setting))
                 self.end("finished", reached_s=times.total_s, times=times._replace(formed=None))
             self._is_loaded = True
+            self._sampler.forget_recent()  # an import that has ended cannot hold the run up
             self._keep_shared_imports(resolved.workload.user_modules)
             DryRun.locate = self._calls.in_dry_run
             self._began_s, self._began_bytes = process_time(), rss_bytes()
@@ -357,6 +358,7 @@ class SampledSimulation:
         self._has_ended = True
         sys.settrace(None)
         refined, run, cpu_s = self._refined, self._run, process_time()
+        start_s = self._began_s if self._is_loaded else cpu_s
         trial = Trial(n=self._request.n, ending=ending)
         if run is not None:
             chain = self._allgather_computation() if ending == "finished" else []
@@ -387,7 +389,8 @@ class SampledSimulation:
             collisions=self._collisions.collisions(has_finished=ending == "finished"),
             memory=memory,
             cpu_s=process_time(),
-            running_s=cpu_s - self._began_s,
+            start_s=start_s,
+            running_s=cpu_s - start_s,
             grown_bytes=max(0, peak_rss_bytes() - self._began_bytes),
             peak_rss_bytes=peak_rss_bytes(),
             max_bytes=self._question.max_bytes,

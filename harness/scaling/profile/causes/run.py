@@ -166,7 +166,8 @@ def _measure_larger_jobs(evidence: _Evidence, bar: _ProgressBar) -> None:
     larger = next((run for run in ladder.finished() if run.n > n), None)
     if larger is not None and larger.running_s * n / larger.n < _UNEVEN_S / ERROR_FACTOR:
         bar.show(f"simulating {n:,} ranks")
-        evidence.large_uneven = run_trial(question, Request(n=n, max_cpu_s=_UNEVEN_S))
+        request = Request(n=n, max_cpu_s=ladder.start_s + _UNEVEN_S)
+        evidence.large_uneven = run_trial(question, request)
 
 
 def _judge_timeouts(result: ProfileResult, evidence: _Evidence, total: Amount) -> None:

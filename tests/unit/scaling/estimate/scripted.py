@@ -33,6 +33,8 @@ class Scripted:
     """How much longer than the others one rank computes."""
     works: Callable[[int], bool] = lambda n: True
     stops_timings: bool = False
+    start_s: float = 0.0
+    """What a process takes to import the design with its packages."""
 
     def __call__(self, question: Question, request: Request, on_status: OnStatus) -> Trial:
         n, timing = request.n, request.timing
@@ -42,7 +44,8 @@ class Scripted:
             return Trial(n=n, ending="finished", kind="formation", reached_s=1.0)
         ranks, rank_s = len(timing.ranks) if timing else n, self.rank_s(n)
         simulating_s = 0.0 if timing else self.events(n) * EVENT_S
-        cpu_s = min(simulating_s + ranks * rank_s, request.max_cpu_s)
+        cpu_s = min(self.start_s + simulating_s + ranks * rank_s, request.max_cpu_s)
+        start_s = min(self.start_s, cpu_s)
         for second in range(int(cpu_s)):
             on_status(second, Status())
         is_stopped = cpu_s == request.max_cpu_s or bool(timing and self.stops_timings)
@@ -65,7 +68,8 @@ class Scripted:
             uncharged_lines=request.uncharged_lines,
             work=min(simulating_s, cpu_s) / EVENT_S,
             cpu_s=cpu_s,
-            running_s=cpu_s,
+            start_s=start_s,
+            running_s=cpu_s - start_s,
             grown_bytes=int(self.size_bytes(n)),
         )
 

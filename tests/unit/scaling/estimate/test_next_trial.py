@@ -73,6 +73,29 @@ def test_a_run_that_never_ends_is_a_surprise_and_leaves_no_figure() -> None:
     assert not made.total.is_supported and "did not finish" in str(explain_unfinished(made))
 
 
+@pytest.mark.parametrize("start_s", [2.5, 4, 5, 6, 8, 12, 25])
+@pytest.mark.parametrize("budget_s", [60, BUDGET_S])
+def test_a_slow_import_is_not_taken_for_an_endless_loop(start_s: float, budget_s: float) -> None:
+    design, sizes = Scripted(start_s=start_s), (4, 8, 16, 32)
+    small = [Trial(n=n, ending="finished", kind="small", work=10 * n) for n in sizes]
+    question = Question(
+        run=PROGRAM, max_bytes=MAX_BYTES, budget_s=budget_s, sizes=sizes, demands_sizes=True
+    )
+    ladder = estimate(question, trials=small, run=design).ladder
+    assert not any(map(ladder.is_surprise, ladder.runs))
+    assert ladder.finished()[-1].kind == "sampled"
+
+
+def test_a_slow_import_leaves_time_for_the_ranks_that_are_timed() -> None:
+    timings = Scripted(rank_s=lambda n: 1e-6 * n, start_s=8).estimate().ladder.timings
+    assert timings[-1].n == TARGET and all(timing.is_finished for timing in timings)
+
+
+def test_an_endless_loop_after_a_slow_import_is_still_a_surprise() -> None:
+    ladder = Scripted(lambda n: 10 * n if n < 4096 else 1e12, start_s=5).estimate().ladder
+    assert ladder.stopped and all(map(ladder.is_surprise, ladder.stopped))
+
+
 def test_code_that_never_ends_at_any_size_gets_few_runs() -> None:
     made = Scripted(lambda n: float("inf")).estimate(sizes=(16,))
     assert [run.n for run in made.ladder.runs] == [8, 16, 96] and steps_s(made) < 60

@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from emucoll.harness.scaling.estimate.child.process import run_trial
+from emucoll.harness.scaling.estimate.ladder import Ladder
 from emucoll.harness.scaling.estimate.recording.users_lines import location_of
 from emucoll.harness.scaling.estimate.trial import Request, Trial
 from emucoll.harness.scaling.profile.spec import ProfileSpec
@@ -49,6 +50,40 @@ def test_the_job_waits_for_the_computation_on_its_critical_path(
     assert longest.kind == "computation" and longest.seconds == pytest.approx(computing_s, rel=0.25)
     outermost, *_ = *longest.callers, longest.cause.site.line
     assert source_at(location_of(outermost)).endswith(f"# {name}")
+
+
+SLOW_TO_IMPORT = """
+import os, sys, time
+
+# Like the import of a package, this takes its time only once in a process.
+until_s = time.process_time() + float(os.environ["IMPORT_S"])
+while not hasattr(sys, "has_package") and time.process_time() < until_s:
+    pass
+sys.has_package = True
+
+def main(store, rank, world_size):
+    store.add("arrived", 1)
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("import_s", "ending"), [(1, "finished"), (60, "stopped")])
+def test_the_import_of_the_code_counts_as_the_start_of_a_run(
+    import_s: float, ending: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module = f"slow_to_import_{import_s}"
+    (tmp_path / f"{module}.py").write_text(SLOW_TO_IMPORT)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("IMPORT_S", str(import_s))
+    # A package that this process has already imported takes its time only in the run's process.
+    monkeypatch.setattr(sys, "has_package", True, raising=False)
+    question = ProfileSpec(n=(8, 16), target=64, program=f"{module}:main").question()
+    run = run_trial(question, Request(n=64, max_cpu_s=BUDGET_S if ending == "finished" else 4))
+    assert run.ending == ending and 1 < run.start_s <= run.cpu_s
+    assert run.running_s < run.start_s
+    assert not Ladder(question, [run]).is_surprise(run)
+    is_at_import = bool(run.busy) and "while not" in source_at(location_of(run.busy[-1]))
+    assert not (is_at_import and run.is_finished)
 
 
 KILLED_PROFILE = """

@@ -49,7 +49,7 @@ def run_without(
     whole = quick[-1]
     request = Request(
         n=whole.n,
-        max_cpu_s=2 * question.start_s + _SLOWDOWN * whole.running_s,
+        max_cpu_s=2 * max(question.start_s, whole.start_s) + _SLOWDOWN * whole.running_s,
         executed_statements=frozenset(whole.executed_statements),
     )
     if whole.uncharged_lines:
