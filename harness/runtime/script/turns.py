@@ -82,17 +82,22 @@ def _turns_in_loop(recording: Recording, by_rank: dict[int, list[Event]]) -> Tur
     """Recognize `for turn in range(size): …; barrier()`, in which the first member works in the
     first round, the last member in the last, and any other member in between.
     """
-    last_rank = max(by_rank)
+    first_rank, last_rank = min(by_rank), max(by_rank)
     events = by_rank[last_rank]
     count, group = len(events), events[0].group
     if count < _MIN_ROUNDS or any(len(own) != count for own in by_rank.values()):
         return None
     busy = {rank: _busy_rounds(own) for rank, own in by_rank.items()}
-    if count - 1 not in busy[last_rank]:
+    if first_rank == last_rank or count - 1 not in busy[last_rank]:
         return None
-    turn_s = median(by_rank[rank][index].busy_s for rank in busy for index in busy[rank])
+    # The first rank's turn is the first round. Its longest later rounds may be stray delays, so
+    # only the other ranks show how long a turn is.
+    others = busy.keys() - {first_rank}
+    turn_s = median(by_rank[rank][index].busy_s for rank in others for index in busy[rank])
+    first = by_rank[first_rank]
+    busy[first_rank] = {i for i in busy[first_rank] if first[i].busy_s > turn_s / _MIN_CONTRAST}
     # A first round also has all that came before the loop, so it shows only that a turn fits in.
-    if by_rank[min(by_rank)][0].busy_s < turn_s / 2 or count - 1 in busy[min(by_rank)]:
+    if first[0].busy_s < turn_s / 2 or count - 1 in busy[first_rank]:
         return None
     has_middle = any(indices and count - 1 not in indices for indices in busy.values())
     if len(by_rank) > 2 and not has_middle:
