@@ -193,13 +193,26 @@ def _measured_growth(sample: str, folder: Path) -> Figures:
     return {"right": verdict is not None and verdict.law == "n²"}
 
 
+def _torchft_exponent(release: str, metric: str, folder: Path, *options: object) -> float:
+    arguments = "ft", "torchft", fetch_torchft(release), *options, "--json"
+    with Commands(folder).start(*arguments) as running:
+        ended = running.end(500)
+    assert ended.exit_code == 0, ended.error
+    [law] = [law for law in ended.document["laws"] if law["metric"] == metric]
+    return law["last_exponent"]
+
+
 def _lighthouse_growth(_: str, folder: Path) -> Figures:
     sizes = "--replicas", "100,300,1000", "--ranks-per-replica", 1, "--managers", "none"
-    arguments = "ft", "torchft", fetch_torchft(TORCHFT[0]), *sizes, "--rounds", 3, "--json"
-    with Commands(folder).start(*arguments) as running:
-        laws = running.end(500).document["laws"]
-    [law] = [law for law in laws if law["metric"] == "lighthouse_cpu_s"]
-    return {"exponent": law["last_exponent"]}
+    exponent = _torchft_exponent(TORCHFT[0], "lighthouse_cpu_s", folder, *sizes, "--rounds", 3)
+    return {"exponent": exponent}
+
+
+def _manager_growth(name: str, folder: Path) -> Figures:
+    stable, nightly = TORCHFT
+    release = nightly if name == "nightly" else stable
+    sizes = "--replicas", 12, "--ranks-per-replica", "512,2048", "--rounds", 1
+    return {f"exponent, {name}": _torchft_exponent(release, "manager_cpu_s", folder, *sizes)}
 
 
 def _timed_copy(*_: object) -> Figures:
@@ -266,6 +279,11 @@ ALL_STUDIES = {
         {"right": (1.0, 1.0)},
     ),
     "lighthouse-growth": Study(range(3), _lighthouse_growth, {"exponent": (1.5, 2.5)}),
+    "manager-growth": Study(
+        ["stable", "nightly"],
+        _manager_growth,
+        {"exponent, stable": (0.5, 1.5), "exponent, nightly": (1.5, 2.5)},
+    ),
     "timed-copy": Study(range(5), _timed_copy, {"right": (1.0, 1.0)}),
     "direct-connection": Study(range(0, 450, 50), _direct_connection),
     "advice": Study(ADVISED_JOBS, _advice),
